@@ -290,6 +290,12 @@ static void take_body(reader *input, command *out) {
             out->nonce.bytes = take(input, NONCE_BYTES);
             out->nonce.length = NONCE_BYTES;
         }
+        /* A founding has this version in its head, so that a release that would ignore its clock stops instead. */
+        if (out->version >= STORE_VERSION_FOUNDING) {
+            out->revision = take_u64(input);
+            if (!input->wrong && (out->new_version < STORE_VERSION_FOUNDING || out->revision >= REVISION_END))
+                input->wrong = "a founding has store version 7 or later, and a clock below 2^53";
+        }
         break;
     case OPERATION_COMPACT_HISTORY: out->revision = take_u64(input); break;
     case OPERATION_EXPIRE_KEYS:

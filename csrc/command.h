@@ -38,13 +38,18 @@ enum { COMMAND_VERSION = 1, COMMAND_HEAD = 24, NONCE_BYTES = 16 };
  *    4: a transaction may use the reserve of a full store
  *    5: keys may have a time to live
  *    6: an increment may give a new key a time to live, and keep that of an existing key
- *    7: every increment keeps the time to live of its key; conditions may compare numbers, and by <= and >=
+ *    7: every increment keeps the time to live of its key; conditions may compare numbers, and by <= and >=;
+ *       revisions may be ahead of the log's indexes
  *
- * A cluster moves up to STORE_VERSION_AUTOMATIC by itself, and further only when a command needs it. */
+ * A cluster moves up to STORE_VERSION_AUTOMATIC by itself, and further only when a command needs it. A new cluster
+ * begins with STORE_VERSION_FOUNDING. */
 enum {
     STORE_VERSION = 7, STORE_VERSION_AUTOMATIC = 4, STORE_VERSION_TTL = 5, STORE_VERSION_KEPT_TTL = 6,
-    STORE_VERSION_COUNTERS = 7
+    STORE_VERSION_COUNTERS = 7, STORE_VERSION_FOUNDING = 7
 };
+
+/* Revisions stay below this, up to which every JSON parser is exact. */
+#define REVISION_END (UINT64_C(1) << 53)
 
 /* The longest time to live of a key, about 31 years. */
 #define KEY_TTL_MAX_MS UINT64_C(1000000000000)

@@ -55,7 +55,7 @@ struct forest {
     pin_slot pins[TREE_PINS];
     /* Only the writer uses the fields below. */
     tree_version working;
-    uint64_t writing; /* log index that is being applied */
+    uint64_t writing; /* revision that is being applied */
     uint64_t live_nodes, live_bytes;
     uint64_t newly_retired; /* objects retired since the last publication; at least as many must be freed to keep up */
     retired_queue queue;

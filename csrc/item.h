@@ -19,8 +19,8 @@ extern "C" {
 typedef struct item {
     uint32_t references;      /* buffer.references */
     uint32_t length;          /* buffer.length: size of everything below */
-    uint64_t create_revision; /* log index of the entry that created the key */
-    uint64_t mod_revision;    /* log index of the entry that wrote this row; tree.h needs it to free the row */
+    uint64_t create_revision; /* revision of the entry that created the key */
+    uint64_t mod_revision;    /* revision of the entry that wrote this row; tree.h needs it to free the row */
     uint64_t version;         /* number of writes since the key was created; 1 for the first */
     uint64_t session;         /* session that owns the key, or 0 */
     uint32_t value_length;

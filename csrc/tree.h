@@ -6,8 +6,8 @@
  * for a snapshot. forest.c is the writer's half and tree.c the readers' half. Both depend on item.h, and must not learn
  * what the rows mean.
  *
- * Reclamation. Time is the log index. Each node and item has a birth, the index at which it was created. When it leaves
- * the working tree, it is retired with the current index. The version published at V contains exactly the objects with
+ * Reclamation. Time is the revision. Each node and item has a birth, the revision that created it. When it leaves
+ * the working tree, it is retired with the current one. The version published at V contains exactly the objects with
  * birth <= V < retired.
  *
  *    - An object that was born after the last publication was never visible: it is changed in place and freed at once.
@@ -61,7 +61,7 @@ typedef struct tree_inner {
     tree_separator *keys[TREE_FANOUT];
 } tree_inner;
 
-/* All tables at one log index. Immutable once published. */
+/* All tables at one revision. Immutable once published. */
 typedef struct tree_version {
     uint64_t revision;
     uint64_t bytes; /* sum of item_cost over all items */

@@ -18,7 +18,7 @@ def find_durations(command, path):
         yield from find_durations(command.get_command(None, name), f"{path} {name}")
     for option in command.params:
         is_duration = isinstance(option.type, Seconds) or "seconds" in option.opts[0] or option.metavar == "SECONDS"
-        if is_duration and option.opts != ["--time"]:  # that is a Unix time
+        if is_duration:
             yield pytest.param(option, id=f"{path} {option.opts[0]}")
 
 

@@ -74,7 +74,7 @@ def test_digest_begins_again_at_full_speed_when_a_memory_limit_ends_it(monkeypat
     monkeypatch.setattr(digests, "time", clock)
     monkeypatch.setattr(digests.Pace, "wait", pause)
     with Cluster(1, memory=TIGHT) as cluster, quorate.connect(url := filled(cluster), timeout=PATIENCE) as client:
-        before = cluster.leader().status()["applied"]
+        before = cluster.leader().status()["revision"]
         report = digests.verify(query_members(url, PATIENCE), None, PATIENCE)
     assert report["verdict"] == "same"
     assert report["index"] > before
@@ -94,7 +94,7 @@ def test_one_changed_byte_is_found(tmp_path):
         node.start()
         assert verify(cluster.leader(), tmp_path) == (3, "different", {"a": "same", "b": "same", "c": "different"})
         shown = invoke("status", "--verify", f"--url=quorate://{node.address}", cwd=tmp_path)
-        assert "the members differ at entry" in shown.output
+        assert "the members differ at revision" in shown.output
         cluster.nodes["a"].stop()
         without_majority = {"a": "no_answer", "b": "different", "c": "different"}
         assert verify(cluster.leader(), tmp_path, timeout=1) == (3, "different", without_majority)

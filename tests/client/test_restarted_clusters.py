@@ -32,7 +32,7 @@ def client(request: pytest.FixtureRequest, node: quorate.Node) -> Iterator[quora
 
 
 def restart(node: quorate.Node) -> None:
-    """Restart the node, which has no disk, so its revisions start again."""
+    """Restart the node, which has no disk, so it begins a new cluster."""
     node.stop()
     node.start()
     node.wait_ready(30)
@@ -119,8 +119,7 @@ def test_embedded_watch_raises_compacted_although_a_new_cluster_has_passed_it(
         watch = client.watch("k", revision=client.put("k", b"old"))
         restart(node)
         with quorate.connect(f"quorate://{node.address}?timeout=20") as other:
-            for _ in range(watch.revision + 20):
-                other.put("k", b"new")
+            assert other.put("k", b"new") > watch.revision
         with pytest.raises(Compacted):
             watch.next(30)
         assert until(lambda: "the cluster was replaced" in caplog.text, 30)

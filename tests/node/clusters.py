@@ -21,7 +21,7 @@ NAMES = "abcdefg"
 PATIENT = RaftConfig(election_timeout_min_ms=300, election_timeout_max_ms=600)
 """Election timeouts for busy machines, where an unwanted election would fail a test."""
 STORE_VERSION = 4
-"""The store version to which a cluster of this build upgrades by itself."""
+"""The store version to which a cluster of an earlier release upgrades by itself. A new cluster begins above it."""
 WATCHES_PROCESSES = USES_LINUX
 """Whether a node learns of the end of a client's process."""
 T = TypeVar("T")

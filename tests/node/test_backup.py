@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shutil
 import subprocess
 import sys
-import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,7 +16,6 @@ from click.testing import CliRunner
 import quorate
 from node.clusters import Cluster, until
 from quorate.cli import main
-from quorate.storage.offline import INDEX_GAP
 from quorate.store import commands
 
 PATIENCE = 60.0
@@ -33,7 +32,7 @@ def serve(path: Path, key: str, *, above: int) -> int:
     with Cluster(1, path) as cluster:
         leader = cluster.leader()
         revision = leader.execute(commands.put(key, b"value")).revision
-        assert revision > above
+        assert above < revision < 2**53
         assert leader.reader.get("first") is not None
         # Wait for the node's own entries too: it logs its identity early in its term, before or after the write.
         until(lambda: (seen := leader.status())["commit"] == seen["last_index"])
@@ -48,12 +47,10 @@ def test_node_runs_from_a_restored_backup_and_from_a_recovered_directory(tmp_pat
     restored = json.loads(
         run("snapshot", "restore", tmp_path / "backup", tmp_path / "new" / "a", "--node", 1, "--name", "a", "--json")
     )
-    # On a slow disk the node may lose the leadership, and then the first entry of the next term follows the write.
-    assert last <= restored["from_index"] < continued
-    assert restored["from_index"] + INDEX_GAP < restored["index"] < 2**53
-    serve(tmp_path / "new", "third", above=continued + INDEX_GAP // 2)
+    assert restored["index"] > continued
+    continued = serve(tmp_path / "new", "third", above=continued)
     run("recover", "--force-new-cluster", "--yes", tmp_path / "old" / "a")
-    serve(tmp_path / "old", "third", above=continued + INDEX_GAP)
+    serve(tmp_path / "old", "third", above=continued)
     run("check", tmp_path / "old" / "a")
     run("check", tmp_path / "new" / "a")
 
@@ -97,11 +94,9 @@ def test_cluster_of_three_starts_from_a_backup(tmp_path: Path, by_name: bool) ->
         node.client().put("first", b"value")
     run("snapshot", "save", tmp_path / "old", tmp_path / "backup")
     members = {name: f"unix:{tmp_path}/{name}.sock" for name in "abc"}
-    cluster: list[str] = []
     for id, name in enumerate(members, 1):
         identity = ("--name", name, "--members", "a,b,c") if by_name else ("--node", id, "--members", "1,2,3")
-        output = run("snapshot", "restore", tmp_path / "backup", tmp_path / name, *identity, *cluster, "--json")
-        cluster = ["--cluster", json.loads(output)["cluster"]]
+        run("snapshot", "restore", tmp_path / "backup", tmp_path / name, *identity)
     with contextlib.ExitStack() as stack:
         nodes = [stack.enter_context(quorate.Node(name, data_dir=tmp_path / name, members=members)) for name in members]
         for node in nodes:
@@ -131,33 +126,48 @@ def test_revisions_grow_with_each_restore_of_any_backup(backup: Path, tmp_path: 
             run("snapshot", "save", folder / "a", newer)
 
 
-def test_members_form_one_cluster_only_with_the_same_time(backup: Path, tmp_path: Path) -> None:
-    def restore(name: str, seconds: int) -> dict:
-        options = "--name", name, "--members", "a,b,c", "--time", seconds, "--json"
-        return json.loads(run("snapshot", "restore", backup, tmp_path / name, *options))
+def test_revisions_grow_with_each_restore_of_a_fixed_list(backup: Path, tmp_path: Path) -> None:
+    revision = 0
+    for folder in tmp_path / "once", tmp_path / "twice":
+        for name in "abc":
+            run("snapshot", "restore", backup, folder / name, "--name", name, "--members", "a,b,c")
+        with Cluster(3, folder) as cluster:
+            assert cluster.leader().barrier(timeout=PATIENCE) > revision
+            revision = cluster.leader().execute(commands.put("key", b""), timeout=PATIENCE).revision
 
-    now = int(time.time())
-    a, b, c = restore("a", now), restore("b", now), restore("c", now + 1)
-    assert a["cluster"] == b["cluster"] != c["cluster"]
-    assert a["index"] == b["index"] == c["index"] - 1_000_000
+
+def test_member_of_an_earlier_restore_does_not_replace_a_later_one(backup: Path, tmp_path: Path) -> None:
+    def restore(names: str) -> None:
+        for name in names:
+            shutil.rmtree(tmp_path / "new" / name, ignore_errors=True)
+            run("snapshot", "restore", backup, tmp_path / "new" / name, "--name", name, "--members", "a,b,c")
+
+    restore("abc")
+    with Cluster(3, tmp_path / "new") as cluster:
+        cluster.leader().execute(commands.put("earlier", b""), timeout=PATIENCE)
+        until(lambda: cluster.nodes["c"].reader.get("earlier"), PATIENCE)
+        cluster.nodes["c"].stop()
+        revision = max(cluster.leader().execute(commands.put("key", b""), timeout=PATIENCE).revision for _ in range(9))
+    restore("ab")
+    with cluster, quorate.connect(f"quorate://{cluster.nodes['a'].address}", timeout=PATIENCE) as client:
+        assert client.put("key", b"") > revision
+        assert client.get("earlier") is None
 
 
-@pytest.mark.parametrize("seconds", ["20270102", "1700000000", "1800000000000", "nan"])
-def test_time_of_another_day_is_refused(backup: Path, tmp_path: Path, seconds: str) -> None:
-    result = CliRunner().invoke(
-        main, ["snapshot", "restore", str(backup), str(tmp_path), "--name=a", "--time", seconds]
-    )
-    assert result.exit_code == 2
-    assert "date +%s" in result.output
+def test_members_form_one_cluster_only_with_the_same_list(backup: Path, tmp_path: Path) -> None:
+    def restore(name: str, members: str) -> str:
+        options = "--name", name, "--members", members, "--json"
+        return json.loads(run("snapshot", "restore", backup, tmp_path / name, *options))["cluster"]
+
+    assert restore("a", "a,b,c") == restore("b", "a,b,c") != restore("c", "a,c")
 
 
 def test_clock_behind_the_backup_causes_a_warning(
-    backup: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    backup: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("quorate.storage.offline.time", SimpleNamespace(time=lambda: 1e-6))
-    result = CliRunner().invoke(main, ["snapshot", "restore", str(backup), str(tmp_path), "--name=a", "--json"])
-    assert json.loads(result.stdout)["index"] > INDEX_GAP
-    assert "Check the clock" in result.stderr
+    monkeypatch.setattr("quorate.store.revisions.time", SimpleNamespace(time=lambda: 0.0))
+    run("snapshot", "restore", backup, tmp_path, "--name=a")
+    assert "check the clock" in caplog.text
 
 
 @pytest.mark.parametrize("keeps_id", [False, True])

@@ -151,8 +151,8 @@ def test_large_writes_of_one_client_do_not_delay_other_clients() -> None:
 
 def test_watch_that_looks_like_a_large_transaction_holds_up_no_write():
     """The second byte of a watch request belongs to its revision, and that of a command is its operation."""
-    with quorate.Node("alone", listen="127.0.0.1:0", durability="memory") as node:
-        node.wait_ready(60)
+    with Cluster(1, begins_at_clock=False) as cluster:
+        node = cluster.leader()
         with quorate.connect(f"quorate://{node.address}", timeout=60) as client:
             while (revision := client.put("other", b"")) < 0x0604:
                 pass

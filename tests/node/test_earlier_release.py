@@ -52,6 +52,14 @@ with quorate.connect(sys.argv[1], timeout=60) as client, client.lock("lock"):
 """
 
 
+def upgrade_from(cluster, old_python):
+    """Run this build on a cluster that an earlier release has begun."""
+    cluster.start("abc", old_python)
+    cluster.put("first")
+    cluster.stop("abc")
+    cluster.start("abc")
+
+
 def lead(cluster, name):
     if cluster.settle("abc") != name:
         with quorate.connect(cluster.url) as client:
@@ -61,7 +69,7 @@ def lead(cluster, name):
 @pytest.mark.parametrize("old_python", [release("8ff98b20")])
 def test_node_can_be_rolled_back_until_the_first_key_with_a_ttl(tmp_path, old_python):
     with Served(tmp_path) as cluster:
-        cluster.start("abc")
+        upgrade_from(cluster, old_python)
         cluster.put("before")
         until(lambda: all(status["store"]["version"] == 4 for status in cluster.statuses("abc")))
         cluster.stop("c")
@@ -94,7 +102,7 @@ def test_node_can_be_rolled_back_until_an_increment_or_a_condition_needs_version
         yield client.transaction().when(quorate.op.value("plain") < 100).commit
 
     with Served(tmp_path) as cluster:
-        cluster.start("abc")
+        upgrade_from(cluster, old_python)
         with quorate.connect(cluster.url, timeout=PATIENCE) as client:
             client.increment("window", ttl=3600)
             client.increment("plain")
@@ -118,6 +126,19 @@ def test_node_can_be_rolled_back_until_an_increment_or_a_condition_needs_version
             assert [bool(write()) for write in use(client)] == [False, True]
         until(lambda: all(status["store"]["version"] == 7 for status in cluster.statuses("abc")))
         cluster.verify()
+
+
+@each_release
+def test_new_cluster_serves_earlier_clients_and_stops_an_earlier_node(tmp_path, old_python):
+    with Served(tmp_path) as cluster:
+        cluster.start("ab")
+        with quorate.connect(cluster.url, timeout=PATIENCE) as client:
+            client.put("long", b"value")
+            revision = client.put("short", b"", ttl=0.1)
+        old_client = [old_python, "-I", "-c", f"{OLD_CLIENT}    client.limits()", cluster.url, str(revision)]
+        assert subprocess.check_output(old_client, text=True, timeout=2 * PATIENCE) == "EXPIRE value\n"
+        cluster.start("c", old_python)
+        cluster.logged("c", "needs store version 7")
 
 
 @each_release
@@ -221,7 +242,7 @@ def test_cluster_moves_to_peers_under_load_and_can_be_rolled_back_until_the_poli
             else:
                 cluster.start(name, old_python)
             revision = client.put("restarted", name.encode())
-            until(lambda: cluster.statuses(name)[0]["applied"] >= revision)
+            until(lambda: cluster.statuses(name)[0]["revision"] >= revision)
 
         def leads_with_paused_policy(name):
             with contextlib.suppress(quorate.QuorateError):

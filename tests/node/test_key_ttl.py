@@ -19,6 +19,11 @@ def connect(node):
     return quorate.connect(f"quorate://{node.address}?follow=false", timeout=PATIENCE)
 
 
+def upgraded():
+    """Return a cluster that has the store version of one that an earlier release has begun."""
+    return Cluster(begins_at_clock=False)
+
+
 def versions(cluster):
     return {node.status()["store"]["version"] for node in cluster.running}
 
@@ -113,7 +118,7 @@ def test_full_store_accepts_renewals_and_gets_room_by_expiry(client):
 
 @pytest.mark.parametrize("through", ["leader", "follower"])
 def test_first_use_raises_the_version_and_keeps_the_order_of_writes(through):
-    with Cluster() as cluster, connect(cluster.leader() if through == "leader" else followers(cluster)[0]) as client:
+    with upgraded() as cluster, connect(cluster.leader() if through == "leader" else followers(cluster)[0]) as client:
         client.put("plain", b"")
         assert versions(cluster) == {4}
         futures = [client.submit(op.put("k", b"", ttl=None if i % 2 else 3600)) for i in range(20)]
@@ -154,7 +159,7 @@ def test_increment_keeps_the_deadline_of_a_write_that_is_still_in_flight(client)
 
 
 def test_increment_keeps_a_deadline_that_was_set_through_another_node():
-    with Cluster() as cluster, connect(cluster.leader()) as first, connect(followers(cluster)[0]) as second:
+    with upgraded() as cluster, connect(cluster.leader()) as first, connect(followers(cluster)[0]) as second:
         first.increment("k", ttl=3600)
         assert second.get("k").value == b"1"
         assert second.increment("k", -1) == 0
@@ -163,7 +168,7 @@ def test_increment_keeps_a_deadline_that_was_set_through_another_node():
 
 def test_first_use_is_refused_while_a_member_is_down():
     """It may come back with an earlier release."""
-    with Cluster() as cluster:
+    with upgraded() as cluster:
         down, follower = followers(cluster)
         down.stop()
         for node in (follower, cluster.leader()):

@@ -147,7 +147,7 @@ with NativeClient(sys.argv[1], follow=False) as remote:
 @pytest.mark.skipif(not WATCHES_PROCESSES, reason="this system does not report the end of a process")
 def test_refusal_is_not_taken_for_a_session_with_the_same_number() -> None:
     """A refusal has the limit's value where an opening has the session's number, which may be another session's."""
-    with Cluster(1) as cluster:
+    with Cluster(1, begins_at_clock=False) as cluster:
         node = cluster.leader()
         # The index in an answer is the newest one, while status() may still return an older one.
         while node.propose(commands.put("k", "v"), timeout=PATIENCE).wait()[0] < Limit.SESSION_TTL_MAX_MS - 1:

@@ -79,7 +79,7 @@ def test_grant_covers_keys_locks_and_recipes_below_its_prefix(client: Callable[[
 
 
 def test_only_a_write_that_is_allowed_raises_the_store_version(folder: Path) -> None:
-    with Cluster(1, secret=folder / "cluster") as cluster:
+    with Cluster(1, secret=folder / "cluster", begins_at_clock=False) as cluster:
         node = cluster.leader()
         with quorate.connect(f"quorate://{node.address}", secret=folder / "billing") as billing:
             with pytest.raises(AccessDenied):

@@ -163,7 +163,7 @@ def test_renewal_after_the_proposed_expiry_is_refused(tmp_path: Path) -> None:
     faults = Faults()
     with NativeNode("a", 1, members, data_dir=tmp_path / "a", listen=None, faults=faults, config=SLOW_DISK) as node:
         node.wait_ready()
-        until(lambda: node.status()["store"]["version"] == STORE_VERSION, PATIENCE)
+        until(lambda: node.status()["store"]["version"] >= STORE_VERSION, PATIENCE)
         session = opened(node, 1000)
         before = node.status()["last_index"]
         faults.slow("sync", seconds=5.0)

@@ -22,7 +22,7 @@ def version(node: NativeNode) -> int:
 
 
 def test_cluster_upgrades_to_the_newest_version() -> None:
-    with Cluster() as cluster:
+    with Cluster(begins_at_clock=False) as cluster:
         cluster.leader()
         for node in cluster.nodes.values():
             until(lambda node=node: version(node) == STORE_VERSION, PATIENCE)
@@ -72,7 +72,6 @@ def test_leader_grants_all_waiters_without_further_writes() -> None:
     readers = 3000
     with Cluster(1) as cluster:
         node = cluster.leader()
-        until(lambda: version(node) == STORE_VERSION, PATIENCE)
 
         def ok(command: bytes) -> Result:
             result = node.execute(command, timeout=PATIENCE)

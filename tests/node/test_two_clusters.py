@@ -196,7 +196,7 @@ def test_mark_of_a_waiting_node_never_frees_a_directory_with_entries(hosts):
 # A second cluster
 
 
-@pytest.mark.parametrize("founders", ["abc", "ab"])  # without c, the older cluster has no origin either
+@pytest.mark.parametrize("founders", ["abc", "ab"])
 @pytest.mark.parametrize("is_ahead", [False, True])
 def test_second_founding_with_the_same_id_is_reported_by_all(hosts, founders, is_ahead):
     hosts.found(founders, "abc", b"old")
@@ -207,7 +207,8 @@ def test_second_founding_with_the_same_id_is_reported_by_all(hosts, founders, is
     if is_ahead:
         while hosts.nodes["b"].status()["term"] < old["term"] + 4:
             transfer(client)
-        until(lambda: client.put("filler", b"", timeout=PATIENCE) > old["last_index"] + 5)
+        while hosts.nodes["b"].status()["last_index"] <= old["last_index"] + 5:
+            client.put("filler", b"", timeout=PATIENCE)
         client.add_member("d", hosts.at["d"], promote=False, timeout=PATIENCE)
         client.remove_member("d", timeout=PATIENCE)
     hosts.start("a", "abc")

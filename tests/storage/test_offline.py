@@ -18,8 +18,9 @@ from quorate.cli import main
 from quorate.raft.types import Configuration
 from quorate.storage import DataDirectory, Storage
 from quorate.storage._storage import open_reader
-from quorate.storage.offline import INDEX_GAP, check_directory, clock_index, recover, restore_snapshot, save_snapshot
+from quorate.storage.offline import check_directory, recover, restore_snapshot, save_snapshot
 from quorate.store import Store, commands
+from quorate.store.revisions import revision_clock
 
 
 def fold(content: Iterator[bytes], entries: Iterable[tuple[int, int, int, bytes]], index: int) -> Iterator[bytes]:
@@ -143,11 +144,11 @@ def test_snapshot_is_saved_and_restored(tmp_path: Path) -> None:
         with Storage(tmp_path / f"new{node}", node=node, cluster=b"a new cluster id") as storage:
             snapshot = storage.restart.snapshot
             assert snapshot is not None
-            assert (snapshot.index, snapshot.term, snapshot.configuration) == (8 + INDEX_GAP, 2, b"new")
+            assert (snapshot.index, snapshot.term, snapshot.configuration) == (9, 2, b"new")
             assert snapshot.content_format == 4
-            assert storage.restart.hard_state == (2, 0, 8 + INDEX_GAP)
-            assert b"".join(storage.content()) == b"content up to 8@%d" % (8 + INDEX_GAP)
-            assert storage.restart.last == (2, 8 + INDEX_GAP)
+            assert storage.restart.hard_state == (2, 0, 9)
+            assert b"".join(storage.content()) == b"content up to 8@9"
+            assert storage.restart.last == (2, 9)
             storage.log.wait(storage.log.append([(2, b"goes on")]))
     with pytest.raises(InvalidArgument, match="not empty"):
         restore_snapshot(tmp_path / "backup", tmp_path / "new1", node=1, configuration=b"", fold=fold)
@@ -223,22 +224,17 @@ def test_recover_keeps_all_entries_under_a_new_identity(tmp_path: Path) -> None:
     with DataDirectory(path) as directory:
         old = directory.identity
     recovery = recover(path, configuration=lambda identity: b"only %d" % identity.node, fold=fold)
-    assert (recovery.old_index, recovery.old_commit, recovery.index) == (10, 8, 10 + INDEX_GAP)
+    assert (recovery.old_index, recovery.old_commit, recovery.index) == (10, 8, 11)
     with Storage(path) as storage:
         assert storage.identity.cluster != old.cluster
         assert storage.identity.incarnation != old.incarnation
         assert (storage.identity.node, storage.identity.name) == (3, "c")
-        assert b"".join(storage.content()) == b"content up to 8|9 1 0 8|10 1 0 9@%d" % (10 + INDEX_GAP)
+        assert b"".join(storage.content()) == b"content up to 8|9 1 0 8|10 1 0 9@11"
         assert storage.restart.snapshot is not None
         assert storage.restart.snapshot.configuration == b"only 3"
     with Storage(str(recovery.kept)) as storage:  # the old directory is unchanged
         assert storage.identity == old
         assert storage.restart.last == (1, 10)
-
-
-def test_index_gap_covers_a_year_of_writes() -> None:
-    entries = 365 * 86_400 * 100_000
-    assert entries < INDEX_GAP < (1 << 53) // 1000
 
 
 def test_recover_closes_the_storage_before_it_renames_the_directory(
@@ -284,13 +280,13 @@ def test_interrupted_recovery_can_be_repeated(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr("quorate.storage.offline.os.rename", rename)
     if exchanged:
         with Storage(path) as storage:  # the new directory has taken the name
-            assert storage.restart.last == (2, 10 + INDEX_GAP)
+            assert storage.restart.last == (2, 11)
         with Storage(tmp_path / "d.recovering") as storage:
             assert storage.restart.last == (1, 10)
         return
     assert not path.exists()
     recovery = recover(path, configuration=lambda identity: b"", fold=fold)
-    assert (recovery.old_index, recovery.old_commit, recovery.index) == (10, 8, 10 + INDEX_GAP)
+    assert (recovery.old_index, recovery.old_commit, recovery.index) == (10, 8, 11)
     with Storage(path) as storage:
         assert storage.identity == recovery.identity
     with Storage(str(recovery.kept)) as storage:
@@ -333,7 +329,7 @@ def test_mount_point_is_recovered_in_place(tmp_path: Path, monkeypatch: pytest.M
     assert not (volume / ".recovering").exists()
     assert check_directory(volume).whole
     with Storage(volume) as storage:
-        assert storage.restart.last[1] >= 10 + INDEX_GAP
+        assert storage.restart.last[1] >= 11
     with Storage(kept) as storage:
         assert storage.restart.last == (1, 10)
 
@@ -427,13 +423,13 @@ def test_recover_command(tmp_path: Path) -> None:
     store_directory(path)
     assert run("recover", path).exit_code == 2
     assert CliRunner().invoke(main, ["recover", str(path), "--force-new-cluster"], input="n\n").exit_code == 1
-    before = clock_index()
+    before = revision_clock()
     done = run("recover", path, "--force-new-cluster", "--yes")
     assert done.exit_code == 0, done.output
     assert "Writes that only other members had received are lost" in done.output
     assert "The last 2 entries were not known to be committed. They are kept" in done.output
     store, configuration = read_store(path)
-    assert before <= store.applied_index <= clock_index()
+    assert before <= store.revision <= revision_clock()
     assert [store.reader.get(f"k{i}").value for i in range(1, 9)] == [b"v%d" % i for i in range(1, 9)]
     with DataDirectory(path) as directory:
         identity = directory.identity
@@ -441,7 +437,7 @@ def test_recover_command(tmp_path: Path) -> None:
     assert dict(configuration.incarnations) == {1: identity.incarnation}
     assert run("check", path).exit_code == 0
     again = json.loads(run("recover", path, "--force-new-cluster", "--json").output)
-    assert store.applied_index < again["index"] <= clock_index()
+    assert store.revision < again["index"] <= revision_clock()
 
 
 def test_snapshot_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -452,26 +448,14 @@ def test_snapshot_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     assert "up to entry 9 " in saved.output
     first = run("snapshot", "restore", tmp_path / "backup", tmp_path / "n1", "--node", 1, "--members", "1,2", "--json")
     assert first.exit_code == 0, first.output
-    assert "Warning: without --time" in first.stderr
     cluster = json.loads(first.stdout)["cluster"]
-    second = run(
-        "snapshot",
-        "restore",
-        tmp_path / "backup",
-        tmp_path / "n2",
-        "--node",
-        2,
-        "--members",
-        "1,2",
-        "--cluster",
-        cluster,
-    )
+    second = run("snapshot", "restore", tmp_path / "backup", tmp_path / "n2", "--node", 2, "--members", "1,2")
     assert second.exit_code == 0, second.output
     assert cluster in second.output
     one, two = read_store(tmp_path / "n1"), read_store(tmp_path / "n2")
     assert one[1] == two[1]
     assert one[1].incoming == (1, 2)
-    assert one[0].applied_index == two[0].applied_index == 9 + INDEX_GAP
+    assert one[0].applied_index == two[0].applied_index == 10
     assert one[0].reader.get("k4").value == b"v4"
     assert one[0].reader.get("k6").value == b"v6"
     assert one[0].reader.get("k8").value == b"v8"

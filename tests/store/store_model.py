@@ -523,6 +523,11 @@ class Model:
         self.limits.update(limits)
         return 0
 
+    def do_found(self, origin: bytes, clock: int) -> int:
+        """Found an empty store. From here on, ``index`` is the revision."""
+        self.index = clock
+        return self.do_set_version(7)
+
     def do_set_version(self, version: int) -> int:
         if version < self.version:
             raise Refused(Status.INVALID, self.version)

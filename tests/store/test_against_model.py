@@ -52,21 +52,25 @@ class StoreAgainstModel(RuleBasedStateMachine):
 
     def apply(self, operation: Operation) -> Any:
         command = encode(operation)
-        assert commands.validate(command) is None
+        assert commands.validate(command, known_version=7 if operation[0] == "found" else 1) is None
         self.log.append(command)
         if operation[0] == "session_end":
             # The model's envelope also has a `session`, so the argument needs another name there.
             arguments = dict(operation[1])
             operation = "session_end", {"session_": arguments["session"], "reason": arguments["reason"]}
         expected = self.model.apply(operation)
-        result = self.store.apply(self.model.index, 1, command)
+        result = self.store.apply(len(self.log), 1, command)
         assert (result.status, result.flags, result.revision, result.number) == expected, operation
         self.cohorts |= {row.cohort for row in self.model.keys.values() if row.ttl_ms}
         return result
 
-    @initialize(small=st.booleans(), sessions=st.integers(1, 4), version=st.sampled_from([7, 1, 2, 3, 4, 5, 6, 7]))
-    def begin(self, small: bool, sessions: int, version: int) -> None:
-        self.apply(("set_version", {"version": version}))
+    @initialize(small=st.booleans(), sessions=st.integers(1, 4), version=st.sampled_from([None, 1, 2, 3, 4, 5, 6, 7]))
+    def begin(self, small: bool, sessions: int, version: int | None) -> None:
+        if version is None:
+            self.apply(("found", {"origin": b"o" * 16, "clock": 1_800_000_000_000_000}))
+            self.watch = self.store.watch(after=0, permits=True)
+        else:
+            self.apply(("set_version", {"version": version}))
         if small:
             self.apply(("set_limits", {"limits": SMALL_LIMITS}))
             self.apply(("set_limits", {"limits": SMALL_LIMITS_OF_CLIENTS}))

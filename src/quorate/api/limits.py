@@ -44,7 +44,7 @@ def read(backend: Backend, timeout: float) -> Flow[dict[str, int]]:
         status = yield from backend.status(max(deadline - time.monotonic(), 0.0))
         if "limits" not in status:
             raise Unsupported("the node runs release 0.1, which does not report its limits; upgrade it first")
-        if status["applied"] >= revision:
+        if status["revision"] >= revision:
             reported = status["limits"]  # an older node has fewer
             return {limit.name.lower(): reported[str(int(limit))] for limit in Limit if str(int(limit)) in reported}
         if time.monotonic() >= deadline:

@@ -333,5 +333,7 @@ def local() -> Client:
     True
     """
     options = _within_memory(_QUICK, "memory", None)
-    node = NativeNode("local", 1, {1: ("local", "unix:/nowhere")}, durability="memory", listen=None, **options)
+    node = NativeNode(
+        "local", 1, {1: ("local", "unix:/nowhere")}, durability="memory", listen=None, begins_at_clock=False, **options
+    )
     return Client(Core(EmbeddedBackend(node.start(), owns=True)))

@@ -33,7 +33,7 @@ def log_rollback(seen: int, found: int) -> None:
     _log.error(
         "the cluster went back in time: this client has seen revision %d, but the cluster was then at %d. Acknowledged "
         "writes are lost, tokens will repeat, and this client has given up its sessions and locks. Check whether nodes "
-        "were started from older copies of their disks, or without their data",
+        "were started from older copies of their disks, or without their data and with a clock that is behind",
         seen,
         found,
     )

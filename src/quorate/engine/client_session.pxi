@@ -236,7 +236,7 @@ cdef class ClientSession:
     def submit(self, bytes data not None, double timeout):
         """Submit an encoded command (:mod:`quorate.store.commands`) behind the earlier ones, and return a PendingReply at once.
 
-        The session replaces its numbers in the command. ``wait()`` of the reply returns (log index, encoded result). It raises
+        The session replaces its numbers in the command. ``wait()`` of the reply returns (revision, encoded result). It raises
         SessionLost, whose ``outcome`` says whether the command may have been applied; RequestTimeout if that is unknown; or
         NotHappened. Raises InvalidArgument for an invalid command, and Overloaded.
         """

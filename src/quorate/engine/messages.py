@@ -329,4 +329,6 @@ def decode_status(data: bytes) -> dict[str, Any]:
                 if not isinstance(parent, dict):
                     raise InvalidArgument(f"invalid status: {group} is both a value and a group")
             parent[name] = cursor.bytes("<B").decode(errors="replace") if is_text else cursor.take("<Q")[0]
+    if "applied" in status:  # on the wire, that is a revision; in earlier releases it is the index too
+        status["revision"], status["applied"] = status["applied"], status.pop("applied_index", status["applied"])
     return status

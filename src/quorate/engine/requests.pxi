@@ -192,7 +192,7 @@ cdef class PendingReply:
         return self.describe(outcome, self.request.leader)
 
     def wait(self, timeout=None):
-        """Return (log index, result bytes or None), or raise the error that the outcome means.
+        """Return (revision, result bytes or None), or raise the error that the outcome means.
 
         Raises RequestTimeout after ``timeout`` seconds. The request may still be applied then.
         """

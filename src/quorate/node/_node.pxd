@@ -87,6 +87,7 @@ cdef cppclass Peer:
     string endpoint               # name and address, as in its last hello
     uint64_t asked_at             # when it was first asked something that it has not answered; 0: nothing
     uint8_t store_version         # the newest one that it supports, as it said on this connection; 0: not known
+    cbool predates_foundings      # its last hello was of a release that cannot apply a founding
     cbool version_asked           # that question is not answered yet
     string name                   # as in the configuration: only a node with this name can accept our connection
     cbool plain                   # it did not understand encryption: the next attempt is without, if that is allowed
@@ -241,7 +242,7 @@ cdef cppclass Client:
     uint64_t backup_due      # it must ask for the next piece by then; 0: there is no backup
     cbool backup_held_too_much  # so the node has ended it
     uint8_t digest_state     # DigestState (client_digests.pxi)
-    uint64_t digest_index
+    uint64_t digest_revision
     uint64_t digest
     uint64_t output_memory   # as counted in Clients.output_memory
     uint64_t welcomed_at
@@ -267,7 +268,7 @@ cdef cppclass Clients:
     uint64_t queued_bytes        # of all clients
     uint64_t output_memory       # of the buffers that hold them
     uint64_t partial_bytes       # of frames that have begun, of all clients
-    uint64_t digest_index        # no client waits for a digest at a lower index; 0: none waits
+    uint64_t digest_revision     # no client waits for a digest at a lower revision; 0: none waits
     uint64_t announced_leader    # the topology that was sent last
     uint64_t fingerprint  # of the founding, as it was announced
     uint64_t announced_term
@@ -620,6 +621,7 @@ cdef cppclass Members:
     Request *answers                     # to other members, to be sent; linked by `next`
     uint64_t unanswered                  # requests of other members
     uint8_t[16] new_origin               # proposed if this node leads a cluster that has none; constant after the start
+    cbool begins_at_clock                # a cluster that this node founds moves its revision up to the clock
     uint64_t next_version_check          # when a leader looks again which store version the others support
     # Shared, under the lock of the loop.
     string description                   # the answer to REQUEST_MEMBERS, without what only a leader knows
@@ -761,7 +763,7 @@ cdef cppclass Snapshots:
     uint64_t log_since            # bytes of the log that were applied since the newest
     uint64_t log_covered          # those of them that the new one covers
     uint64_t retry_at             # after a failure
-    uint64_t held_index           # of the version of the store that it holds
+    uint64_t held_revision        # of the version of the store that it holds
     uint64_t backoff
     uint64_t unreadable_index     # of an entry that could not be read for a member, which then needs a snapshot that has it
     cbool is_hurried              # as the log was told last

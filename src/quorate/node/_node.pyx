@@ -222,6 +222,7 @@ from quorate.store._store cimport (
     ages_encode,
     ages_merge,
     ages_record,
+    applied_revision,
     client_of_label,
     deadlines_due,
     deadlines_follow,
@@ -263,6 +264,7 @@ from quorate.store._store cimport (
     store_new,
     store_tidy,
     watch_first_available,
+    watch_start,
     write_largest_clients,
 )
 
@@ -335,6 +337,7 @@ include "native/clients/withdrawal.pxi"          # what a node still does after 
 
 include "native/members/members.pxi"             # the members, according to the configuration in the log
 include "native/members/store_version.pxi"       # upgrades of the replicated store
+include "native/members/founding.pxi"            # the first command of a new cluster
 include "native/members/member_changes.pxi"      # membership changes and leadership transfers
 include "native/members/speeds.pxi"              # how fast the voters are, while the leader is slow
 

@@ -104,6 +104,8 @@ class NativeNode:
     * ``split_brain_guard``: asks the other members before this node forms a cluster, and reports a second one.
     * ``memory``: the budget of a node that has a memory limit. It joins no cluster that is too large.
     * ``memory_guard``: keeps the store within that budget, and within those of the other members.
+    * ``begins_at_clock``: whether the revisions of a cluster that this node founds begin at the clock, above those of
+      any cluster that it replaces. Otherwise they begin at 1.
     * ``faults``: makes the disk fail, for tests.
 
     Raises ConfigError for settings that cannot work. A context manager: :meth:`start` and :meth:`stop`.
@@ -141,6 +143,7 @@ class NativeNode:
         split_brain_guard: SplitBrainGuard | None = None,
         memory: MemoryBudget | None = None,
         memory_guard: Guard | None = None,
+        begins_at_clock: bool = True,
         faults: Faults | None = None,
     ) -> None:
         if id is None:
@@ -197,6 +200,7 @@ class NativeNode:
         self._secret: Any = None  # _secure.Secret, once it has started
         self._max_clients = max_clients
         self._segment_bytes = segment_bytes
+        self._begins_at_clock = begins_at_clock
         self._faults = faults
         self.split_brain_guard: Final = split_brain_guard
         self.memory: Final = memory
@@ -337,6 +341,7 @@ class NativeNode:
                 secret=self._secret,
                 insecure=self._insecure,
                 log_growth_max=0 if self.memory is None else self.memory.log_growth_max,
+                begins_at_clock=self._begins_at_clock,
                 texts={
                     "name": self.name,
                     "durability": self.durability,
@@ -537,7 +542,7 @@ class NativeNode:
     def ask(self, kind: int, body: bytes = b"", *, timeout: float = 5.0) -> PendingReply:
         """Send a request of any kind (docs/internals/formats.md) and return at once.
 
-        ``wait()`` of the returned object returns (log index, result), or raises InvalidArgument if the body is
+        ``wait()`` of the returned object returns (revision, result), or raises InvalidArgument if the body is
         malformed. :mod:`quorate.engine.messages` encodes bodies and decodes results. Raises Overloaded if the queue is
         full.
         """

@@ -11,7 +11,6 @@ import os
 import secrets
 import shutil
 import stat
-import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -28,26 +27,16 @@ from quorate.storage.storage import Storage
 from quorate.storage.whole_file import whole_file
 
 __all__ = [
-    "INDEX_GAP",
     "Check",
     "Fold",
     "NewCluster",
     "abandon_recovery",
     "check_directory",
-    "clock_index",
     "is_recovering",
     "recover",
     "restore_snapshot",
     "save_snapshot",
 ]
-
-INDEX_GAP: Final = 1 << 42
-"""Distance between the last known index of the old cluster and the first of the new one, without a clock.
-
-Tokens and revisions are log indexes, so no new index may equal one that the old cluster used after the backup. The gap
-is enough for more than a year of 100,000 entries a second. Two thousand gaps fit below 2**53, up to which every JSON
-parser is exact.
-"""
 
 LOST_AND_FOUND: Final = "lost+found"
 """The directory that mkfs creates at the root of a volume."""
@@ -304,20 +293,6 @@ def _fold_log(snapshots: Snapshots, log: Replayed, fold: Fold) -> Snapshots | No
     return folded
 
 
-def clock_index(seconds: float | None = None) -> int:
-    """Return the index after which a cluster continues that is restored now, or at a Unix time: its microseconds.
-
-    A backup does not know of clusters that were restored from it before, so only the clock can order them. A cluster
-    stays below the clock while it averages less than a million entries a second. The result is below 2**53 until 2255.
-    """
-    return int((time.time() if seconds is None else seconds) * 1_000_000)
-
-
-def new_index(last_index: int, base: int, gap: int = INDEX_GAP) -> int:
-    """Return ``base``, unless it is not above the old data, as with a clock that was never set."""
-    return base if base > last_index else last_index + gap
-
-
 @dataclass(frozen=True)
 class NewCluster:
     """The result of :func:`restore_snapshot` and :func:`recover`: the data directory of a new cluster."""
@@ -366,17 +341,13 @@ def restore_snapshot(
     configuration: bytes,
     fold: Fold,
     base: int = 0,
-    gap: int = INDEX_GAP,
     segment_bytes: int | None = None,
 ) -> NewCluster:
     """Make the data directory ``path`` of a new cluster from a snapshot file.
 
     Restore each member of the new cluster from the same file, with the same ``cluster`` (16 bytes; None: random) and
     ``configuration``. Raises StorageError if the file is damaged, InvalidArgument if the directory is not empty. The
-    ``lost+found`` of a volume does not count.
-
-    The new cluster continues after ``base``, the same :func:`clock_index` for each member. If that is not above the
-    index of the file, it continues ``gap`` entries above, which repeats tokens if the file is restored twice.
+    ``lost+found`` of a volume does not count. The new log begins after the index ``base``, unless the file is above it.
     """
     goal = Path(os.path.abspath(path))
     if not os.path.isfile(file):
@@ -387,7 +358,7 @@ def restore_snapshot(
         reader.prove()
         meta: SnapshotMeta = reader.meta
         identity = Identity.new(cluster=cluster or secrets.token_bytes(16), node=node, name=name)
-        term, index = meta.term + 1, new_index(meta.index, base, gap)
+        term, index = meta.term + 1, max(base, meta.index + 1)
         try:
             _begin(
                 goal,
@@ -512,14 +483,13 @@ def recover(
     configuration: Callable[[Identity], bytes],
     fold: Fold,
     base: int = 0,
-    gap: int = INDEX_GAP,
     in_place: bool = False,
 ) -> NewCluster:
     """Create a new cluster with one member from the data directory of an old one, whose majority is lost.
 
     All entries of the log count as committed. Entries that only other members have are lost. The old directory is kept
     under another name; that of a mount point inside of it. Raises ConfigError if a process has the directory open,
-    StorageError if it is damaged. ``base`` and ``gap`` are those of :func:`restore_snapshot`. ``in_place`` treats the
+    StorageError if it is damaged. ``base`` is that of :func:`restore_snapshot`. ``in_place`` treats the
     directory like a mount point, so that its parent need not be writable, and its other files stay.
 
     If the system can exchange two names in one step, ``path`` is a complete directory at every moment. Otherwise a
@@ -538,7 +508,7 @@ def recover(
         from_index = restart.snapshot.index if restart.snapshot else 0
         last_index = max(restart.last[1], from_index)
         term = max(restart.hard_state[0], restart.last[0]) + 1
-        index = new_index(last_index, base, gap)
+        index = max(base, last_index + 1)
         identity = Identity.new(node=old_identity.node, name=old_identity.name)
         _put_aside(old, fresh)
         _begin(

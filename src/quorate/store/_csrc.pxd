@@ -130,6 +130,7 @@ cdef extern from "command.h" nogil:
         STORE_VERSION_TTL
         STORE_VERSION_KEPT_TTL
         STORE_VERSION_COUNTERS
+        STORE_VERSION_FOUNDING
         COHORT_BYTES
         EXPIRY_COHORTS_MAX
         COMMAND_HEAD

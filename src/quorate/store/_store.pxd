@@ -149,6 +149,7 @@ cdef struct History:
     uint64_t end    # position after the newest event
     uint64_t bytes
     uint64_t since  # all events after this revision are here
+    uint64_t founded  # the revision of a founding that no data came before, or 0
 
 cdef enum: # TidyPhase
     TIDY_RESTING = 0
@@ -197,7 +198,8 @@ cdef struct StoreState:
     forest *trees
     uint64_t applied_index
     uint64_t applied_term
-    uint64_t writing         # index of the entry that is being applied, or of the last one
+    uint64_t revision_offset # an entry's revision is its index plus this; it grows only at a founding (founding.pxi)
+    uint64_t writing         # revision of the entry that is being applied, or of the last one
     uint64_t published_index
     uint64_t clock_ms       # the highest time in any entry; only for display, never for decisions
     uint64_t history_floor  # replicated: watches cannot resume from before this revision
@@ -229,6 +231,17 @@ cdef struct Outcome:
 
 cdef inline bint has_origin(const uint8_t *origin) noexcept nogil:
     return (load_le64(origin) | load_le64(origin + 8)) != 0
+
+cdef inline uint64_t applied_revision(const StoreState *store) noexcept nogil:
+    return store.applied_index + store.revision_offset
+
+# Returns the index of the entry with this revision. For a revision from before the founding, it is no later than the founding's.
+cdef inline uint64_t index_of_revision(const StoreState *store, uint64_t revision) noexcept nogil:
+    return revision - min(revision, store.revision_offset)
+
+# Returns the revision after which a watch continues. An empty store had no events that the watch could miss.
+cdef inline uint64_t watch_start(const StoreState *store, uint64_t after) noexcept nogil:
+    return store.history.founded if after < index_of_revision(store, store.history.founded) else after
 
 cdef StoreState *store_new(uint8_t known_version) except NULL nogil
 cdef void store_free(StoreState *store) noexcept nogil
@@ -376,10 +389,10 @@ cdef enum:
 # A row of PERMITS. Invariants: held <= capacity; idle_since != 0 if and only if there is no holder and no waiter; the first
 # waiter needs more than capacity - held, unless the permit is in StoreState.due.
 cdef struct Permit:
-    uint64_t id          # log index at which the name was defined
-    uint64_t idle_since  # log index, 0 while in use
+    uint64_t id          # revision at which the name was defined
+    uint64_t idle_since  # revision, 0 while in use
     uint64_t token       # of the latest grant
-    uint64_t forced_at   # log index of the latest forced release, or 0
+    uint64_t forced_at   # revision of the latest forced release, or 0
     uint64_t forced_token
     uint64_t forced_ms
     uint32_t capacity
@@ -394,9 +407,9 @@ cdef struct Permit:
 cdef struct Place:
     uint64_t session
     uint64_t acquisition
-    uint64_t token      # log index of the grant, 0 for a waiter
+    uint64_t token      # revision of the grant, 0 for a waiter
     uint64_t since_ms   # granted, or queued
-    uint64_t queued_at  # log index
+    uint64_t queued_at  # revision
     uint32_t units
 
 cdef void permit_load(const item *row, Permit *out) noexcept nogil
@@ -479,6 +492,7 @@ cdef uint64_t watch_first_available(const StoreState *store) noexcept nogil
 cdef struct SnapshotWriter:
     forest_hold *hold  # the version that is written
     const tree_version *version
+    uint64_t index     # of the last entry in that version
     sink ready         # encoded bytes; the first `taken` of them were returned
     size_t taken
     uint32_t section   # position in the order of the tables
@@ -642,15 +656,16 @@ ctypedef pair[uint64_t, int64_t] Checkpoint
 cdef enum:
     CHECKPOINT_BYTES = 16  # encoded: u64 revision, u64 age in milliseconds
 
-# This revision is committed by now. Round the time up.
-cdef int ages_record(vector[Checkpoint] *ages, uint64_t revision, int64_t now_ms) except -1 nogil
+# The entry with this index is committed by now. Round the time up.
+cdef int ages_record(vector[Checkpoint] *ages, uint64_t index, int64_t now_ms) except -1 nogil
 # Appends the checkpoints. Round the time down.
 cdef int ages_encode(const vector[Checkpoint] *ages, int64_t now_ms, vector[uint8_t] *out) except -1 nogil
 # Adds encoded checkpoints, unless they are out of order. Returns whether a revision has become older. Round the time up.
 cdef int ages_merge(vector[Checkpoint] *ages, const uint8_t *encoded, size_t length, int64_t now_ms) except -1 nogil
 # Like the reads of read.pxi: u64 revision, u32 count, and for the first `limit` keys u16 and key, u64 ttl_ms (0: none), left_ms.
 cdef int read_expiries(
-    const tree_version *version, view start, view end, uint32_t limit, const vector[Checkpoint] *ages, int64_t now_ms, sink *out
+    const StoreState *store, const tree_version *version, view start, view end, uint32_t limit, const vector[Checkpoint] *ages,
+    int64_t now_ms, sink *out
 ) noexcept nogil
 
 # key_deadlines.pxi: when keys expire, by the leader's clock. Not replicated either.

@@ -40,6 +40,7 @@ include "sessions.pxi"   # opening and ending; exactly-once requests
 include "expiring.pxi"   # the index of keys with a time to live
 include "keys.pxi"       # writing keys and values
 include "permits.pxi"    # the queue of all locks, semaphores and elections
+include "founding.pxi"   # revisions begin above those of earlier clusters
 include "apply.pxi"      # from log entries to results: begin here
 include "watch.pxi"      # events after a revision
 include "snapshot.pxi"   # the whole state as bytes, and back
@@ -48,7 +49,7 @@ include "read.pxi"       # reads as bytes, for remote clients
 include "reader.pxi"     # reads as objects, for threads of this process
 include "store.pxi"      # the Python class for a store
 include "deadlines.pxi"  # when sessions expire
-include "ages.pxi"       # how long ago revisions were written
+include "ages.pxi"       # how long ago entries were written
 include "key_deadlines.pxi"  # when keys expire
 include "commands.pxi"   # building commands as bytes
 include "decode.pxi"     # results of remote reads, from bytes to objects

@@ -1,7 +1,7 @@
-"""How long ago each revision was written, at least. This is not part of the replicated state.
+"""How long ago each entry was written, at least. This is not part of the replicated state.
 
-A *checkpoint* says that all revisions up to one had been committed by some time of this node's clock. A revision counts as
-written at the first checkpoint that covers it. So a missing checkpoint makes a revision look younger, never older, and no key
+A *checkpoint* says that all entries up to an index had been committed by some time of this node's clock. An entry counts as
+written at the first checkpoint that covers it. So a missing checkpoint makes an entry look younger, never older, and no key
 expires early.
 
 Unlike etcd's lease checkpoints, these belong to the log and not to a key, so their cost does not grow with the keys. They are
@@ -12,7 +12,7 @@ message or a file is not counted. The caller passes the time.
 """
 
 cdef enum:
-    # A revision may look younger than it is by so many milliseconds, or by this part of its age if that is more.
+    # An entry may look younger than it is by so many milliseconds, or by this part of its age if that is more.
     AGE_ERROR_MS = 20
     AGE_ERROR_DIVISOR = 50
 
@@ -35,12 +35,12 @@ cdef int thin_out(vector[Checkpoint] *ages, int64_t now_ms) except -1 nogil:
     return 0
 
 
-cdef int ages_record(vector[Checkpoint] *ages, uint64_t revision, int64_t now_ms) except -1 nogil:
+cdef int ages_record(vector[Checkpoint] *ages, uint64_t index, int64_t now_ms) except -1 nogil:
     cdef Checkpoint point
     cdef size_t size = ages.size()
-    if size and revision <= ages.back().first:
+    if size and index <= ages.back().first:
         return 0
-    point.first = revision
+    point.first = index
     point.second = now_ms
     if size > 1 and now_ms - ages[0][size - 2].second <= AGE_ERROR_MS:
         ages[0][size - 1] = point  # the usual case under load, which needs no pass over the others
@@ -49,14 +49,14 @@ cdef int ages_record(vector[Checkpoint] *ages, uint64_t revision, int64_t now_ms
     return thin_out(ages, now_ms)
 
 
-cdef int64_t written_at(const vector[Checkpoint] *ages, uint64_t revision, int64_t now_ms) noexcept nogil:
-    """Return a time by which a committed revision had been written."""
+cdef int64_t written_at(const vector[Checkpoint] *ages, uint64_t index, int64_t now_ms) noexcept nogil:
+    """Return a time by which the committed entry with this index had been written."""
     cdef size_t low = 0
     cdef size_t high = ages.size()
     cdef size_t middle
     while low < high:
         middle = (low + high) // 2
-        if ages[0][middle].first < revision:
+        if ages[0][middle].first < index:
             low = middle + 1
         else:
             high = middle
@@ -103,7 +103,8 @@ cdef int ages_merge(vector[Checkpoint] *ages, const uint8_t *encoded, size_t len
 
 
 cdef int read_expiries(
-    const tree_version *version, view start, view end, uint32_t limit, const vector[Checkpoint] *ages, int64_t now_ms, sink *out
+    const StoreState *store, const tree_version *version, view start, view end, uint32_t limit, const vector[Checkpoint] *ages,
+    int64_t now_ms, sink *out
 ) noexcept nogil:
     cdef tree_cursor cursor
     cdef const item *row
@@ -120,7 +121,8 @@ cdef int read_expiries(
         ttl_ms = age_ms = 0
         if item_has_ttl(row):
             ttl_ms = <int64_t> item_ttl_ms(row)
-            age_ms = max(now_ms - written_at(ages, item_ttl_since(row), now_ms), <int64_t> 0)  # checkpoints are rounded up
+            age_ms = now_ms - written_at(ages, index_of_revision(store, item_ttl_since(row)), now_ms)
+            age_ms = max(age_ms, <int64_t> 0)  # checkpoints are rounded up
         if put_row_name(out, row) < 0 or sink_u64(out, ttl_ms) < 0 or sink_u64(out, ttl_ms - min(age_ms, ttl_ms)) < 0:
             return -1
         count += 1

@@ -52,6 +52,13 @@ cdef int apply_limits(StoreState *store, const command *cmd, Outcome *out) excep
     return 0
 
 
+cdef int raise_store_version(StoreState *store, uint8_t version) except -1 nogil:
+    if version >= 3 and store.cluster_version < 3:
+        clients_begin(store)
+    store.cluster_version = max(store.cluster_version, version)
+    return 0
+
+
 cdef int execute(StoreState *store, const command *cmd, Outcome *out) except -1 nogil:
     cdef uint8_t operation = cmd.operation
     if cmd.now_ms > store.clock_ms:
@@ -75,13 +82,13 @@ cdef int execute(StoreState *store, const command *cmd, Outcome *out) except -1 
         if cmd.new_version < store.cluster_version:
             out.status = INVALID
         elif cmd.new_version > store.known_version:
-            newer_version(store.writing, cmd.new_version, store.known_version)
+            newer_version(store.applied_index + 1, cmd.new_version, store.known_version)
         else:
-            if cmd.new_version >= 3 and store.cluster_version < 3:
-                clients_begin(store)
-            store.cluster_version = cmd.new_version
+            raise_store_version(store, cmd.new_version)
             if cmd.nonce.length and not has_origin(store.origin):
                 memcpy(store.origin, cmd.nonce.bytes, sizeof(store.origin))
+                if cmd.version >= STORE_VERSION_FOUNDING:
+                    move_up_to_clock(store, cmd.revision)
         out.number = store.cluster_version
         return 0
     if cmd.revision > store.history_floor: # OPERATION_COMPACT_HISTORY
@@ -157,9 +164,9 @@ cdef int apply_decoded(StoreState *store, const command *cmd, const char *error,
 cdef inline int begin_entry(StoreState *store, uint64_t index) except -1 nogil:
     if index != store.applied_index + 1:
         out_of_order(index, store.applied_index)
-    store.writing = index
+    store.writing = index + store.revision_offset
     store.granted = 0
-    forest_write_at(store.trees, index)
+    forest_write_at(store.trees, store.writing)
     return 0
 
 
@@ -207,7 +214,7 @@ cdef int store_publish(StoreState *store) except -1 nogil:
     if store.published_index == store.applied_index:
         return 0
     sessions_flush(store)
-    if forest_publish(store.trees, store.applied_index) < 0:
+    if forest_publish(store.trees, applied_revision(store)) < 0:
         no_memory()
     store.published_index = store.applied_index
     return 0
@@ -262,15 +269,4 @@ cdef int store_apply_batch(
         done += some
         if done % PUBLISH_EVERY == 0:
             store_publish(store)
-    return store_publish(store)
-
-
-cdef int store_rebase(StoreState *store, uint64_t index) except -1 nogil:
-    if index <= store.applied_index:
-        with gil:
-            raise InvalidArgument(f"invalid index {index}: the store is at {store.applied_index}, and the index must increase")
-    store.writing = store.applied_index = store.history_floor = index
-    memset(store.origin, 0, sizeof(store.origin))  # the new cluster chooses its own
-    forest_write_at(store.trees, index)
-    history_clear(store, index)
     return store_publish(store)

@@ -150,7 +150,7 @@ cdef int write_largest_clients(StoreState *store, uint32_t most, sink *out) exce
             ranking.push_back(place)
     most = min(most, <uint32_t> ranking.size())
     partial_sort(ranking.begin(), ranking.begin() + most, ranking.end())
-    if sink_u64(out, store.applied_index) < 0 or sink_u32(out, most) < 0:
+    if sink_u64(out, applied_revision(store)) < 0 or sink_u32(out, most) < 0:
         return -1
     for i in range(most):
         client = store.clients[0][ranking[i].second]

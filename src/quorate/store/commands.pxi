@@ -494,6 +494,11 @@ def set_version(uint8_t version, *, bytes origin=b"") -> bytes:
     return finish_command(&out.to)
 
 
+def found(bytes origin not None, uint64_t clock) -> bytes:
+    """Give a cluster without an origin this one, and move its revision up to the clock. Only a leader proposes this."""
+    return bytes([STORE_VERSION_FOUNDING]) + set_version(STORE_VERSION_FOUNDING, origin=origin)[1:] + clock.to_bytes(8, "little")
+
+
 def compact_history(uint64_t revision) -> bytes:
     """Compact the history: on all nodes, watches can no longer resume from before this revision."""
     cdef _Draft out = _Draft.__new__(_Draft)

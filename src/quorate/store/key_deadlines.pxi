@@ -49,12 +49,12 @@ cdef int start_timers(
         if rows >= ROWS_PER_CALL:
             timers.unread = cohort
             return 0
-        at_ms = written_at(ages, cohort.first, now_ms) + <int64_t> cohort.second
+        at_ms = written_at(ages, index_of_revision(store, cohort.first), now_ms) + <int64_t> cohort.second
         push_timer(&timers.running, max(at_ms, <int64_t> now_ms), cohort)
         while is_in_cohort(&cursor, cohort):
             rows += 1
             tree_next(&cursor)
-    timers.unread.first = store.applied_index + 1
+    timers.unread.first = applied_revision(store) + 1
     timers.unread.second = 0
     return 0
 
@@ -77,7 +77,7 @@ cdef int drop_obsolete_timers(KeyTimers *timers, const StoreState *store) except
 
 
 cdef bint key_timers_are_behind(KeyTimers *timers, const StoreState *store) noexcept nogil:
-    return timers.unread.first <= store.applied_index or not timers.unchecked.empty()
+    return timers.unread.first <= applied_revision(store) or not timers.unchecked.empty()
 
 
 cdef int key_timers_update(

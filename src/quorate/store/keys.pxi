@@ -540,7 +540,7 @@ cdef int key_restore(StoreState *store, const item *row) except -1 nogil:
     if (
         row.create_revision == 0
         or row.create_revision > row.mod_revision
-        or row.mod_revision > store.applied_index
+        or row.mod_revision > applied_revision(store)
         or row.version == 0
         or not row.create_revision <= item_ttl_since(row) <= row.mod_revision
         or (row.session and session_of(store, row.session) == NULL)

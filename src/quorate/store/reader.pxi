@@ -17,7 +17,7 @@ cdef inline bytes bytes_of(const uint8_t *at, Py_ssize_t length):
 cdef class KeyValue:
     """A key at one revision. Immutable.
 
-    ``create_revision`` and ``mod_revision`` are log indexes, ``version`` counts the writes since the key was created, and
+    ``create_revision`` and ``mod_revision`` name writes, ``version`` counts the writes since the key was created, and
     ``session`` is its owner or 0.
     """
 
@@ -199,7 +199,7 @@ cdef class Reader:
 
     @property
     def revision(self) -> int:
-        """The log index of the newest entry that is visible."""
+        """The revision of the newest entry that is visible."""
         cdef uint32_t ticket
         cdef uint64_t revision = forest_pin(self.trees, &ticket).revision
         forest_unpin(self.trees, ticket)

@@ -2,9 +2,9 @@
 
 Numbers are little-endian. Tables that can be derived from others are left out, and built again.
 
-    head      8 bytes "QUORSTOR", u32 format version, u8 cluster version, u64 applied index, term, clock_ms, history floor,
+    head      8 bytes "QUORSTOR", u32 format version, u8 cluster version, u64 revision, term, clock_ms, history floor,
               u16 count and u64 of each limit, u32 length and bytes of the membership,
-              [from cluster version 2 on: 16 bytes origin]
+              [from cluster version 2 on: 16 bytes origin], [from version 7 on: u64 by which the revision is above the index]
     row       u8 table + 1, u16 key length, u32 value length, [of a user key: u64 create_revision, mod_revision, version,
               session], [from version 3 on, of a user key and of a session: u16 client], key, value; tables in the order of
               ORDER, rows in the order of their keys
@@ -63,7 +63,7 @@ cdef int write_head(StoreState *store, sink *out) except -1 nogil:
     cdef bint failed = sink_put(out, b"QUORSTOR", 8) < 0
     failed |= sink_u32(out, FORMAT) < 0
     failed |= sink_u8(out, store.cluster_version) < 0
-    failed |= sink_u64(out, store.applied_index) < 0
+    failed |= sink_u64(out, applied_revision(store)) < 0
     failed |= sink_u64(out, store.applied_term) < 0
     failed |= sink_u64(out, store.clock_ms) < 0
     failed |= sink_u64(out, store.history_floor) < 0
@@ -74,6 +74,8 @@ cdef int write_head(StoreState *store, sink *out) except -1 nogil:
     failed |= sink_put(out, store.membership.bytes, store.membership.length) < 0
     if store.cluster_version >= 2:
         failed |= sink_put(out, store.origin, sizeof(store.origin)) < 0
+    if store.cluster_version >= STORE_VERSION_FOUNDING:
+        failed |= sink_u64(out, store.revision_offset) < 0
     if failed:
         no_memory()
     return 0
@@ -90,6 +92,7 @@ cdef SnapshotWriter *snapshot_begin(StoreState *store) except NULL nogil:
         free(writer)
         too_many_snapshots()
     writer.version = forest_held(writer.hold)
+    writer.index = store.applied_index
     write_head(store, &writer.ready)
     writer.store_version = store.cluster_version
     writer.section = first_section(store.cluster_version)
@@ -98,7 +101,7 @@ cdef SnapshotWriter *snapshot_begin(StoreState *store) except NULL nogil:
 
 
 cdef uint64_t snapshot_index(const SnapshotWriter *writer) noexcept nogil:
-    return writer.version.revision
+    return writer.index
 
 
 cdef int write_next(SnapshotWriter *writer) except -1 nogil:
@@ -219,6 +222,7 @@ cdef int64_t read_head(SnapshotReader *reader, const uint8_t *at, size_t left) e
     cdef uint32_t i
     cdef uint64_t value
     cdef size_t total
+    cdef size_t origin_at
     if left < HEAD_FIXED:
         return 0
     if memcmp(at, b"QUORSTOR", 8) != 0:
@@ -233,16 +237,21 @@ cdef int64_t read_head(SnapshotReader *reader, const uint8_t *at, size_t left) e
     membership = load_le32(at + HEAD_FIXED + 8 * limits)
     if membership > MEMBERSHIP_MAX:
         raise_damaged(reader, b"its membership is too long")
-    total = HEAD_FIXED + 8 * <size_t> limits + 4 + membership + (sizeof(store.origin) if at[12] >= 2 else 0)
+    origin_at = HEAD_FIXED + 8 * <size_t> limits + 4 + membership
+    total = origin_at + (sizeof(store.origin) if at[12] >= 2 else 0) + (8 if at[12] >= STORE_VERSION_FOUNDING else 0)
     if left < total:
         return 0
     store.cluster_version = at[12]
     reader.section = first_section(at[12])
-    store.applied_index = store.writing = load_le64(at + 13)
+    store.writing = load_le64(at + 13)
+    store.revision_offset = load_le64(at + total - 8) if at[12] >= STORE_VERSION_FOUNDING else 0
+    if store.revision_offset > store.writing:
+        raise_damaged(reader, b"its revision is below its offset")
+    store.applied_index = store.writing - store.revision_offset
     store.applied_term = load_le64(at + 21)
     store.clock_ms = load_le64(at + 29)
     store.history_floor = load_le64(at + 37)
-    if store.history_floor > store.applied_index:
+    if store.history_floor > store.writing:
         raise_damaged(reader, b"its history begins after its last entry")
     for i in range(limits):
         value = load_le64(at + HEAD_FIXED + 8 * i)
@@ -252,8 +261,8 @@ cdef int64_t read_head(SnapshotReader *reader, const uint8_t *at, size_t left) e
     if sink_put(&store.membership, at + HEAD_FIXED + 8 * limits + 4, membership) < 0:
         no_memory()
     if at[12] >= 2:
-        memcpy(store.origin, at + total - sizeof(store.origin), sizeof(store.origin))
-    forest_write_at(store.trees, store.applied_index)
+        memcpy(store.origin, at + origin_at, sizeof(store.origin))
+    forest_write_at(store.trees, store.writing)
     reader.begun = True
     return <int64_t> total
 
@@ -280,8 +289,8 @@ cdef const char *check_permit(SnapshotReader *reader, const item *row, Tally *ta
     tally.waiters = permit.waiters
     if (
         permit.kind == 0 or permit.kind > PERMIT_ELECTION or permit.capacity == 0 or permit.held > permit.capacity
-        or permit.id == 0 or permit.id > reader.store.applied_index or permit.idle_since > reader.store.applied_index
-        or permit.token > reader.store.applied_index or reader.permits.count(permit.id)
+        or permit.id == 0 or permit.id > applied_revision(reader.store) or permit.idle_since > applied_revision(reader.store)
+        or permit.token > applied_revision(reader.store) or reader.permits.count(permit.id)
         or (permit.idle_since != 0) != (permit.holders == 0 and permit.waiters == 0)
     ):
         return b"a permit is not valid"
@@ -304,7 +313,7 @@ cdef const char *check_place(SnapshotReader *reader, const item *row, view *name
         queue_key(key, permit, WAITING, place.queued_at, place.queued_at)
     tally = &dereference(position).second
     session = session_of(reader.store, place.session)
-    if memcmp(key, item_key(row), QUEUE_KEY) != 0 or session == NULL or place.token > reader.store.applied_index:
+    if memcmp(key, item_key(row), QUEUE_KEY) != 0 or session == NULL or place.token > applied_revision(reader.store):
         return b"a holder or waiter is not valid"
     acquired_key(key, place.session, place.acquisition)
     if forest_get(reader.store.trees, ACQUIRED, key, 16) != NULL:
@@ -351,7 +360,7 @@ cdef int add_row(SnapshotReader *reader, uint32_t table, item *row) except -1 no
         if client_restore(reader.store, row) == 0:
             error = b"a client is not valid"
     elif table == SESSIONS:
-        if load_be64(item_key(row)) - 1 >= reader.store.applied_index or not session_restore(reader.store, row):
+        if load_be64(item_key(row)) - 1 >= applied_revision(reader.store) or not session_restore(reader.store, row):
             error = b"a session is not valid"
     elif table == KEYS:
         if key_restore(reader.store, row) == 0:
@@ -434,7 +443,7 @@ cdef int64_t read_row(SnapshotReader *reader, const uint8_t *at, size_t left) ex
         no_memory()
     memcpy(item_value_to_fill(row), at + ROW_HEAD + numbers + key_length, value_length + ttl_length)
     row.value_length = value_length  # the rest is the time to live
-    row.mod_revision = reader.store.applied_index
+    row.mod_revision = applied_revision(reader.store)
     if numbers & 2:
         row.client = load_le16(at + ROW_HEAD + numbers - 2)
     if table == KEYS:
@@ -485,7 +494,7 @@ cdef StoreState *restore_finish(SnapshotReader *reader) except NULL nogil:
         retained += some.second.applied - some.second.mark
     if retained != reader.rows[<int> RESULTS]:
         raise_damaged(reader, b"a session has fewer results than its row says")
-    store.history.since = store.applied_index
+    store.history.since = applied_revision(store)
     store_publish(store)
     reader.store = NULL
     return store
@@ -499,12 +508,12 @@ cdef int store_exchange(StoreState *store, StoreState *fresh) except -1 nogil:
             raise InvalidArgument(
                 f"cannot install a snapshot at index {fresh.applied_index}: the store is at index "
                 f"{store.applied_index} already")
-    if forest_adopt(store.trees, fresh.trees, fresh.applied_index) < 0:
+    if forest_adopt(store.trees, fresh.trees, applied_revision(fresh)) < 0:
         no_memory()
     # Watchers have positions in the history, so the numbering continues. The old events leave with the old state.
     store.history = fresh.history
     store.history.first = store.history.end = history.end
-    store.history.since = fresh.applied_index
+    store.history.since = applied_revision(fresh)
     fresh.history = history
     store.clients.swap(fresh.clients[0])
     store.client_names.swap(fresh.client_names[0])
@@ -517,7 +526,9 @@ cdef int store_exchange(StoreState *store, StoreState *fresh) except -1 nogil:
     store.dirty.clear()
     fresh.membership = store.membership
     store.membership = membership
-    store.applied_index = store.writing = store.published_index = fresh.applied_index
+    store.applied_index = store.published_index = fresh.applied_index
+    store.revision_offset = fresh.revision_offset
+    store.writing = fresh.writing
     store.applied_term = fresh.applied_term
     store.clock_ms = fresh.clock_ms
     store.history_floor = fresh.history_floor

@@ -128,6 +128,12 @@ cdef class Store:
             return self.store.applied_index
 
     @property
+    def revision(self) -> int:
+        """The revision of the last entry that was applied."""
+        with self.lock:
+            return applied_revision(self.store)
+
+    @property
     def applied_term(self) -> int:
         with self.lock:
             return self.store.applied_term
@@ -210,7 +216,7 @@ cdef class Store:
         watch = Watch.__new__(Watch)
         watch.owner = self
         with self.lock:
-            revision = self.store.applied_index if after is None else after
+            revision = applied_revision(self.store) if after is None else after
             watch.watcher = watcher_open(
                 self.store, first, last, (WATCH_KEYS if keys else 0) | (WATCH_PERMITS if permits else 0), revision
             )

@@ -131,7 +131,7 @@ class EventKind(IntEnum):
 
 @dataclass(frozen=True)
 class Result:
-    """The result of a command. ``revision`` is its log index; ``number`` depends on operation and status."""
+    """The result of a command. ``revision`` is that of its entry; ``number`` depends on operation and status."""
 
     status: Status
     flags: ResultFlag

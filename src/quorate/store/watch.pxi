@@ -22,7 +22,7 @@ cdef Watcher *watcher_open(StoreState *store, view start, view end, uint32_t spa
     watcher.start_length = start.length
     watcher.end_length = end.length
     watcher.spaces = spaces
-    watcher.after = watcher.complete = after
+    watcher.after = watcher.complete = watch_start(store, after)
     while low < high: # the first event above `after`
         middle = low + (high - low) // 2
         if store.history.all[middle & (store.history.size - 1)].revision <= after:
@@ -74,6 +74,6 @@ cdef int watch_collect(StoreState *store, Watcher *watcher, Event *out, int most
         watcher.next += 1
         if event.last_of_revision and event.revision > watcher.complete:
             watcher.complete = event.revision
-    if store.applied_index > watcher.complete:
-        watcher.complete = store.applied_index
+    if applied_revision(store) > watcher.complete:
+        watcher.complete = applied_revision(store)
     return count

@@ -7,12 +7,10 @@ from pathlib import Path
 
 import click
 
-from quorate.cli.data.offline import warn_of_fixed_gap
 from quorate.cli.inputs.options import PathParam, Seconds, UrlOption
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console
 from quorate.errors import StorageError
-from quorate.storage.offline import clock_index
 from quorate.storage.offline import recover as recover_directory
 
 __all__ = ["recover"]
@@ -54,6 +52,7 @@ def recover(directory: Path | None, url: str | None, force: bool, yes: bool, tim
 def _recover_directory(directory: Path, *, yes: bool, as_json: bool) -> None:
     from quorate.node.autopilot.files import is_copied, note_recovery
     from quorate.node.cluster.restore import fold, sole_voter
+    from quorate.store.revisions import revision_clock
 
     if not (yes or as_json):
         click.confirm(
@@ -64,12 +63,9 @@ def _recover_directory(directory: Path, *, yes: bool, as_json: bool) -> None:
     is_copy = False
     with contextlib.suppress(StorageError):  # the recovery reports the damage that matters
         is_copy = is_copied(directory)
-    base = clock_index()
-    cluster = recover_directory(directory, configuration=sole_voter, fold=fold, base=base)
+    cluster = recover_directory(directory, configuration=sole_voter, fold=fold, base=revision_clock())
     with contextlib.suppress(StorageError):  # a damaged record only keeps the old members from following
         note_recovery(directory, Path(str(cluster.kept)), is_copy=is_copy)
-    if cluster.old_index >= base:
-        warn_of_fixed_gap(cluster, base)
     uncommitted = cluster.old_index - cluster.old_commit
     if as_json:
         print_json(

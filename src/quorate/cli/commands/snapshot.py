@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-import time
 from pathlib import Path
-from typing import Final
 
 import click
 from rich.progress import BarColumn, DownloadColumn, Progress, TransferSpeedColumn
@@ -21,14 +19,9 @@ from quorate.cli.output.tables import console
 from quorate.client.urls import parse_url
 from quorate.storage._storage import open_reader
 from quorate.storage.meta import SnapshotMeta
-from quorate.storage.offline import clock_index, restore_snapshot, save_snapshot
+from quorate.storage.offline import restore_snapshot, save_snapshot
 
 __all__ = ["snapshot"]
-
-TIME_AGE_SECONDS_MAX: Final = 86_400
-"""An older --time was probably copied from an earlier restore."""
-CLOCK_SKEW_SECONDS_MAX: Final = 300
-"""The clocks of two members may differ by this much."""
 
 
 @click.group()
@@ -104,13 +97,6 @@ def _save_running(url: str | None, file: Path, timeout: float) -> SnapshotMeta:
     help="All members of the new cluster, by name or by id.  [default: this node alone]",
 )  # fmt: skip
 @click.option(
-    "--time",
-    "seconds",
-    type=float,
-    metavar="SECONDS",
-    help="Time of this restore, from `date +%s`; the same for each member.  [default: now, for a single member]",
-)
-@click.option(
     "--cluster",
     metavar="HEX",
     help="Id of the new cluster, 32 hexadecimal digits; the same for each node.  [default: a new one]",
@@ -122,33 +108,29 @@ def restore(
     name: str,
     node: int | None,
     members: str | None,
-    seconds: float | None,
     cluster: str | None,
     as_json: bool,
 ) -> None:
     """Restore a snapshot FILE into the data DIRECTORY of a new cluster's node.
 
     \b
-      quorate snapshot restore backup /var/lib/quorate --name a --members a,b,c --time SECONDS
+      quorate snapshot restore backup /var/lib/quorate --name a --members a,b,c
 
-    Stop the old cluster first. If the nodes have --peers, restore only one of them, without --members and --time, and
-    start the others empty. With a fixed list, run this for each member with the same FILE, --members and --time.
+    Stop the old cluster first. If the nodes have --peers, restore only one of them, without --members, and start the
+    others empty. With a fixed list, run this for each member with the same FILE and --members.
     Revisions and lock tokens continue above those of the old cluster, and of every earlier restore.
     """
-    from quorate.cli.data.offline import warn_of_fixed_gap
     from quorate.node.cluster.restore import first_configuration, fold
+    from quorate.store.revisions import revision_clock
 
     node, voters = assign_ids(name, node, words(members or ""))
     try:
         cluster_id = bytes.fromhex(cluster) if cluster else None
     except ValueError:
-        raise click.UsageError(
-            f"invalid --cluster {cluster!r}: expected the 32 hexadecimal digits that the first restore printed"
-        ) from None
+        raise click.UsageError(f"invalid --cluster {cluster!r}: expected 32 hexadecimal digits") from None
     configuration = first_configuration(voters.values())
-    base = _base_index(seconds, is_alone=len(voters) == 1)
-    if cluster_id is None and seconds is not None and file.is_file():
-        cluster_id = _cluster_id(file, base, configuration)
+    if cluster_id is None and len(voters) > 1 and file.is_file():
+        cluster_id = _cluster_id(file, configuration)
     restored = restore_snapshot(
         file,
         directory,
@@ -157,9 +139,8 @@ def restore(
         cluster=cluster_id,
         configuration=configuration,
         fold=fold,
-        base=base,
+        base=revision_clock() if len(voters) == 1 else 0,  # several members need the same index
     )
-    warn_of_fixed_gap(restored, base)
     if as_json:
         print_json(
             {
@@ -173,34 +154,18 @@ def restore(
         )
         return
     out = console()
-    out.print(
-        f"restored everything up to entry {restored.old_index}; the new cluster continues after entry {restored.index}"
-    )
+    out.print(f"restored everything up to entry {restored.old_index}")
     out.print(f"cluster:  {restored.identity.cluster.hex()}")
     others = [member for member, id in voters.items() if id != node]
     if others:
-        options = [] if seconds is None else [f"--time {seconds}".removesuffix(".0")]
-        if cluster or seconds is None:
-            options.append(f"--cluster {restored.identity.cluster.hex()}")
-        out.print(f"Restore {', '.join(others)} from the same file with {' '.join(options)}, then start all of them.")
+        option = f" and --cluster {cluster}" if cluster else ""
+        out.print(f"Restore {', '.join(others)} with the same file and --members{option}, then start all of them.")
 
 
-def _base_index(seconds: float | None, *, is_alone: bool) -> int:
-    """Return the index after which the new cluster continues, or 0 if its members were given no common time."""
-    if seconds is None:
-        return clock_index() if is_alone else 0
-    if not -TIME_AGE_SECONDS_MAX <= seconds - time.time() <= CLOCK_SKEW_SECONDS_MAX:
-        raise click.UsageError(
-            f"invalid --time {seconds:.0f}: expected a time of the last 24 hours, and this machine's clock shows "
-            f"{time.time():.0f}; run `date +%s` once for each restore, and pass that number to all members"
-        )
-    return clock_index(seconds)
-
-
-def _cluster_id(file: Path, base: int, configuration: bytes) -> bytes:
+def _cluster_id(file: Path, configuration: bytes) -> bytes:
     """Derive the id from everything that the members must share, so that they refuse a member that differs."""
     with open_reader(str(file.absolute())) as reader:
-        shared = f"{reader.meta.cluster.hex()} {reader.meta.term} {reader.meta.index} {base} "
+        shared = f"{reader.meta.cluster.hex()} {reader.meta.term} {reader.meta.index} "
     return hashlib.blake2b(shared.encode() + configuration, digest_size=16).digest()
 
 

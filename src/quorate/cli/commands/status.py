@@ -37,19 +37,19 @@ RESULT_WORDS: Final = {
     "same": "{digest}",
     "different": "{digest} differs",
     "alone": "{digest}, but there is no other digest to compare it with",
-    "behind": "not compared: it is behind, at entry {applied}; let it catch up, or raise --timeout",
-    "ahead": "not compared: it has applied entry {applied}, which the leader does not have; writes may be lost",
+    "behind": "not compared: it is behind, at revision {applied}; let it catch up, or raise --timeout",
+    "ahead": "not compared: it has applied revision {applied}, which the leader does not have; writes may be lost",
     "busy": "not compared: it is busy with backups or writes; try again, or raise --timeout",
     "too_old": "not compared: it runs Quorate 0.7 or earlier; upgrade it",
     "no_answer": "not compared: it does not answer",
 }
 VERDICT_WORDS: Final = {
-    "same": "all members have the same state at entry {index}",
-    "different": "the members differ at entry {index}; keep a copy of each directory, then remove the members that "
+    "same": "all members have the same state at revision {index}",
+    "different": "the members differ at revision {index}; keep a copy of each directory, then remove the members that "
     "differ and add them again with empty directories, and with --peers or --join",
-    "no_majority": "the members differ at entry {index}, and no majority agrees; keep all directories, and start the "
-    "missing members, or keep the data of one member with `quorate recover`",
-    "incomplete": "not all members could be compared at entry {index}",
+    "no_majority": "the members differ at revision {index}, and no majority agrees; keep all directories, and start "
+    "the missing members, or keep the data of one member with `quorate recover`",
+    "incomplete": "not all members could be compared at revision {index}",
 }
 
 

@@ -122,7 +122,7 @@ def _last_copies(target: Target, secret: Secret | None, timeout: float) -> tuple
             NativeClient([address], cluster=cluster, follow=False, label=LABEL, secret=secret) as node,
         ):
             status = decode_status(node.ask(Kind.STATUS, b"", timeout).wait()[1] or b"")
-            cluster, applied[address] = node.cluster, status["applied"]
+            cluster, applied[address] = node.cluster, status["revision"]
             has_loss = has_loss or bool(status["disk"].get("lost"))
             members = Membership.decode(node.ask(Kind.MEMBERS, OWN_VIEW, timeout).wait()[1] or b"").members
             others = [member.address for member in members if member.id != status["id"] and target.follow]

@@ -118,7 +118,7 @@ def _connect(status: dict[str, Any], secret: Secret | None, timeout: float, stac
     if "term" not in status:
         return _Member(name, None, timeout, result="no_answer", error=status["error"])
     node = NativeClient([status["address"]], follow=False, label="quorate status", secret=secret)
-    return _Member(name, stack.enter_context(node), timeout, applied=status["applied"])
+    return _Member(name, stack.enter_context(node), timeout, applied=status["revision"])
 
 
 class _Comparison:
@@ -132,8 +132,9 @@ class _Comparison:
         """Exclude members that have applied what the leader does not have: the others would never reach their index."""
         answer = leader.ask(Kind.STATUS, b"")
         if answer and (status := decode_status(answer))["role"] == "leader":
+            last_revision = status["revision"] + status["last_index"] - status["applied"]
             for member in self._active():
-                if member.applied > status["last_index"]:
+                if member.applied > last_revision:
                     member.result = "ahead"
 
     def collect(self, timeout: float) -> int:

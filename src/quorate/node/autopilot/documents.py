@@ -162,6 +162,8 @@ class Card(NamedTuple):
     """The members to which the node has no connection. A learner names only voters."""
     is_new: bool = False
     """Whether the node has joined in this run, and is not ready yet."""
+    can_found: bool = False
+    """Whether the node's release can apply a founding, which moves the revision up to the clock."""
     is_continued: bool = False
     """Whether this run has only taken a shared node over from another process."""
     former_id: int = 0

@@ -19,7 +19,8 @@ from quorate.node.cluster.restore import fold, sole_voter
 from quorate.storage import layout
 from quorate.storage._storage import checksum, replay, sync_directory, write_file
 from quorate.storage.directory import DataDirectory, Identity
-from quorate.storage.offline import abandon_recovery, clock_index, is_recovering, recover
+from quorate.storage.offline import abandon_recovery, is_recovering, recover
+from quorate.store.revisions import revision_clock
 
 __all__ = [
     "finish_recovery",
@@ -71,7 +72,7 @@ def finish_recovery(directory: Path) -> str:
     failure = ""
     if _cluster_of(directory) == record.cluster or is_recovering(directory):
         try:
-            recover(directory, configuration=sole_voter, fold=fold, base=clock_index(), in_place=True)
+            recover(directory, configuration=sole_voter, fold=fold, base=revision_clock(), in_place=True)
         except (OSError, StorageError) as error:
             if _cluster_of(directory) != record.cluster:
                 raise  # the files are half exchanged, so there is no way back

@@ -224,7 +224,10 @@ class PeerNode(NativeNode):
             storage = None
             try:
                 storage = self._open_log(record, self._run.notify_fd)
-                self._run.enter_cluster(storage, *self._first_configuration())
+                voters, endpoints = self._first_configuration()
+                cards = [] if self._runner is None else self._runner.pilot.discovery.cards()
+                all_can_found = all(card.can_found for _, card in cards if card.id in voters)
+                self._run.enter_cluster(storage, voters, endpoints, begins_at_clock=all_can_found)
                 self._identity = storage.identity
             except Exception as error:
                 self._fail(error)

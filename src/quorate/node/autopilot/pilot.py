@@ -98,7 +98,7 @@ class Pilot:
     def __init__(self, settings: Settings, record: Record, host: Host, generator: Random, now: float) -> None:
         self.phase = Phase.JOINING if record.cluster else Phase.EMPTY
         self.record = record
-        self.card = Card(record.id, record.name, size=settings.size, run=generator.getrandbits(48))
+        self.card = Card(record.id, record.name, size=settings.size, run=generator.getrandbits(48), can_found=True)
         self.discovery: Final = Discovery(host, now, settings.peers_hash)
         self._settings, self._host, self._generator = settings, host, generator
         self._newcomer = Newcomer(settings, self.discovery, generator, now)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import logging
 from collections.abc import Iterable, Iterator
 
 from quorate.raft import COMMAND, Entry
@@ -10,10 +11,12 @@ from quorate.raft._raft import encode_configuration
 from quorate.raft.types import Configuration
 from quorate.storage import Storage
 from quorate.storage.directory import Identity
-from quorate.storage.offline import clock_index, new_index
 from quorate.store import Store
+from quorate.store.revisions import TICKS_PER_SECOND, revision_clock
 
 __all__ = ["first_configuration", "fold", "recover_in_memory", "sole_voter"]
+
+_log = logging.getLogger("quorate.node")
 
 
 def fold(content: Iterator[bytes], entries: Iterable[tuple[int, int, int, bytes]], index: int) -> Iterator[bytes]:
@@ -27,6 +30,12 @@ def fold(content: Iterator[bytes], entries: Iterable[tuple[int, int, int, bytes]
             store.skip(entry_index, term)
     if index > store.applied_index:
         store.rebase(index)
+        if (behind := store.revision - revision_clock()) > 0:
+            _log.warning(
+                "the clock is %.0f s behind the revisions of this data, so the new cluster can only guess how many "
+                "tokens the old one has issued since; check the clock of this machine",
+                behind / TICKS_PER_SECOND,
+            )
     snapshot = store.snapshot()
     while chunk := snapshot.read():
         yield chunk
@@ -48,6 +57,6 @@ def sole_voter(identity: Identity) -> bytes:
 
 def recover_in_memory(storage: Storage, term: int, last_index: int, content: list[bytes], entries: list[Entry]) -> None:
     """Let a new storage without files continue what `NodeRun.remains` has returned. All entries count as committed."""
-    index = new_index(last_index, clock_index())
+    index = max(revision_clock(), last_index + 1)
     folded = fold(iter(content), entries, index)
     storage.begin_in_memory(term=term + 1, index=index, configuration=sole_voter(storage.identity), content=folded)

@@ -53,6 +53,8 @@ cdef int loop_step(Loop *loop, Event *event) except -1 nogil:
         reads_confirmed(loop, &update)
     if update.role != loop.raft.role or update.leader != loop.raft.leader or update.term != loop.raft.term:
         leadership_changed(loop, &update)
+        maybe_follow_configuration(loop, &update)
+        return found_cluster(loop)  # last, because it takes a step of its own
     return maybe_follow_configuration(loop, &update)
 
 

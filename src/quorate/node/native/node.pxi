@@ -163,6 +163,7 @@ cdef class NodeRun:
     * ``endpoints``: of the members that are known at the start, by id.
     * ``listeners``: descriptors of at most two listening sockets, which do not block. The run owns them.
     * ``log_growth_max``: bytes by which the log may grow during a snapshot before writes wait for its end; 0: any.
+    * ``begins_at_clock``: whether a cluster that this node founds moves its revision up to the clock.
     * ``storage`` is closed at the end.
     * ``notify``: the reading and the writing end of the pipe in which the log reports. The run owns both.
     """
@@ -187,7 +188,7 @@ cdef class NodeRun:
 
     def __cinit__(self, *, uint64_t id, storage, voters, dict endpoints, tuple listeners, config, uint64_t seed,
                   tuple notify, uint64_t payload_max, dict texts, uint32_t max_clients=4096,
-                  Secret secret=None, bint insecure=False, uint64_t log_growth_max=0):
+                  Secret secret=None, bint insecure=False, uint64_t log_growth_max=0, bint begins_at_clock=True):
         cdef Loop *loop = new Loop()
         self.loop = loop
         loop_prepare(loop)
@@ -249,6 +250,7 @@ cdef class NodeRun:
         for other, endpoint in endpoints.items():
             loop.members.given[other] = endpoint
         prepare_peers(&loop.peers, 4 * MEMBERS_MAX + INCOMING_MAX + 8)
+        loop.members.begins_at_clock = begins_at_clock
         new_origin = secrets.token_bytes(16)
         memcpy(loop.members.new_origin, <const char *>(<bytes>new_origin), 16)
         memcpy(loop.peers.origin, loop.store.origin, 16)
@@ -320,7 +322,7 @@ cdef class NodeRun:
             add_exited_member(self.loop, dead[0], dead[1])
         return 0
 
-    def enter_cluster(self, storage, voters, dict endpoints):
+    def enter_cluster(self, storage, voters, dict endpoints, *, bint begins_at_clock=True):
         """Replace the empty storage with which this run has waited for a cluster by an empty one of that cluster.
 
         The calls and sessions of this process go on, because they have only seen a node without a leader. The log of the new
@@ -342,6 +344,7 @@ cdef class NodeRun:
                 self.first_storage, self.storage, self.log, self.raft = self.storage, storage, storage.log, raft
                 loop.core = raft.core
                 loop.disk.wal = self.log.wal
+                loop.members.begins_at_clock &= begins_at_clock
                 loop.peers.incarnation = identity.incarnation
                 memcpy(loop.peers.cluster, <const char *>(<bytes>identity.cluster), 16)
                 for other, endpoint in endpoints.items():
@@ -699,6 +702,7 @@ cdef class NodeRun:
             "standing": STANDINGS[seen_standing],
             "commit": stats.commit,
             "applied": stats.applied,
+            "revision": self.reader.revision,
             "last_index": stats.last_index,
             "durable_index": stats.durable_index,
             "elections": stats.elections,

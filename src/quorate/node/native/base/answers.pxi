@@ -64,7 +64,7 @@ cdef int answer_bytes(Loop *loop, Request *request, const sink *result) except -
     if data == NULL:
         return refuse_for_memory(loop, request)
     loop.queries.produced += result.length + 64
-    answer_with(loop, request, OUTCOME_DONE, loop.applied.index, data)
+    answer_with(loop, request, OUTCOME_DONE, applied_revision(loop.store), data)
     return 0
 
 

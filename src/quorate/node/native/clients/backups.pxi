@@ -18,7 +18,7 @@ cdef uint64_t held_by_backups(Loop *loop) noexcept nogil:
     cdef uint64_t held = 0, revision, counted_revision = <uint64_t>-1
     cdef size_t i
     for i in range(loop.clients.with_backup.size()):
-        revision = snapshot_index(loop.clients.with_backup[i].backup)
+        revision = loop.clients.with_backup[i].backup.version.revision
         if revision != counted_revision:
             held += forest_held_bytes(loop.store.trees, revision)
         counted_revision = revision
@@ -40,7 +40,7 @@ cdef void limit_backups(Loop *loop) noexcept nogil:
         return
     used = forest_bytes(loop.store.trees)
     if snapshots.own == PROGRESS_WORKING:
-        used += forest_held_bytes(loop.store.trees, snapshots.held_index)
+        used += forest_held_bytes(loop.store.trees, snapshots.held_revision)
     while not loop.clients.with_backup.empty():
         held = held_by_backups(loop)
         if held <= snapshots.growth_max or used + held <= room:

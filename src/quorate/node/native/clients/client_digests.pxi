@@ -1,6 +1,6 @@
-"""Digests of the store at an index that a client chooses, so that it can compare the members.
+"""Digests of the store at a revision that a client chooses, so that it can compare the members.
 
-The store keeps no old versions. So the client names an index that is still to come, or the current one, and the loop holds the
+The store keeps no old versions. So the client names a revision that is still to come, or the current one, and the loop holds the
 version when it has applied exactly that entry. The rest is a backup whose pieces are hashed instead of sent, with the same
 limits: stores with the same state have the same snapshot. The client repeats its request until the digest is complete.
 """
@@ -10,19 +10,19 @@ cdef enum:
 
 
 cdef int hold_for_digests(Loop *loop) except -1 nogil:
-    """Hold the current version for the clients that wait for it, and find the next index that one waits for."""
-    cdef uint64_t applied = loop.store.applied_index
+    """Hold the current version for the clients that wait for it, and find the next revision that one waits for."""
+    cdef uint64_t applied = applied_revision(loop.store)
     cdef uint64_t now = clock_microseconds()
     cdef Client *client
     cdef size_t i
-    loop.clients.digest_index = 0
+    loop.clients.digest_revision = 0
     for i in range(loop.clients.slots.size()):
         client = loop.clients.slots[i]
         if client == NULL or client.digest_state != DIGEST_WAITING:
             continue
-        if client.digest_index > applied:
-            loop.clients.digest_index = min(loop.clients.digest_index or NEVER, client.digest_index)
-        elif client.digest_index < applied or forest_free_holds(loop.store.trees) <= HOLDS_RESERVED:
+        if client.digest_revision > applied:
+            loop.clients.digest_revision = min(loop.clients.digest_revision or NEVER, client.digest_revision)
+        elif client.digest_revision < applied or forest_free_holds(loop.store.trees) <= HOLDS_RESERVED:
             client.digest_state = DIGEST_MISSED
         else:
             begin_backup(loop, client)
@@ -34,15 +34,15 @@ cdef int hold_for_digests(Loop *loop) except -1 nogil:
 cdef int apply_and_hold(
     Loop *loop, uint64_t first, const entry *entries, size_t count, sink *results, vector[size_t] *ends
 ) except -1 nogil:
-    """Do what store_apply_batch() does, and stop at each index whose digest is wanted."""
+    """Do what store_apply_batch() does, and stop at each revision whose digest is wanted."""
     cdef vector[size_t] part_ends
     cdef size_t done = 0, part
-    if loop.clients.digest_index == 0 or loop.clients.digest_index >= first + count:
+    if loop.clients.digest_revision == 0 or loop.clients.digest_revision >= first + count + loop.store.revision_offset:
         return store_apply_batch(loop.store, first, entries, count, results, ends)
     ends.clear()
-    hold_for_digests(loop)  # an installed snapshot may have skipped the index
+    hold_for_digests(loop)  # an installed snapshot may have skipped the revision
     while done < count:
-        part = min(<uint64_t>(count - done), (loop.clients.digest_index or NEVER) - loop.store.applied_index)
+        part = min(<uint64_t>(count - done), (loop.clients.digest_revision or NEVER) - applied_revision(loop.store))
         store_apply_batch(loop.store, first + done, entries + done, part, results, &part_ends)
         ends.insert(ends.end(), part_ends.begin(), part_ends.end())
         done += part
@@ -66,20 +66,20 @@ cdef int hash_pieces(Loop *loop, Client *client, uint8_t *piece) except -1 nogil
     return 0
 
 
-cdef int answer_digest(Loop *loop, Request *request, uint64_t index) except -1 nogil:
-    """Begin or continue the digest at an index, and answer with its state."""
+cdef int answer_digest(Loop *loop, Request *request, uint64_t revision) except -1 nogil:
+    """Begin or continue the digest at a revision, and answer with its state."""
     cdef Client *client = <Client *>request.owner
     cdef sink *out = new_answer(loop)
     if request.callback != client_request_answered or client.closed:
         return refuse_query(loop, request, OUTCOME_REFUSED)
     if sink_grow(out, BACKUP_PIECE_BYTES) == NULL:
         return refuse_for_memory(loop, request)
-    if client.digest_state == DIGEST_MISSED or client.digest_index != index:
+    if client.digest_state == DIGEST_MISSED or client.digest_revision != revision:
         if client.backup == NULL and forest_free_holds(loop.store.trees) <= HOLDS_RESERVED:
             return refuse_query(loop, request, OUTCOME_OVERLOADED)
         end_backup(loop, client)
         client.digest_state = DIGEST_WAITING
-        client.digest_index = index
+        client.digest_revision = revision
         client.digest = 0
     if client.digest_state == DIGEST_WAITING:
         hold_for_digests(loop)

@@ -18,7 +18,7 @@ cdef int owns_session(void *context, const Identity *identity, uint64_t session)
     cdef view label
     if stored == NULL:
         # If it is granted, the store answers that there is no such session.
-        return RIGHT_LATER if session > loop.applied.index else RIGHT_GRANTED
+        return RIGHT_LATER if session > applied_revision(loop.store) else RIGHT_GRANTED
     label.bytes = stored.label
     label.length = stored.label_length
     return RIGHT_GRANTED if identity_owns(identity, label) else RIGHT_SESSION

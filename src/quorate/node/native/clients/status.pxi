@@ -135,7 +135,8 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     count += put_number(out, b"term", loop.raft.term)
     count += put_number(out, b"leader", loop.raft.leader)
     count += put_number(out, b"commit", loop.core.commit_index)
-    count += put_number(out, b"applied", loop.applied.index)
+    count += put_number(out, b"applied", applied_revision(store))  # clients of every release wait for a revision here
+    count += put_number(out, b"applied_index", loop.applied.index)
     count += put_number(out, b"last_index", loop.core.log.last_index)
     count += put_number(out, b"durable_index", loop.core.persisted_index)
     count += put_number(out, b"elections", loop.raft.elections)

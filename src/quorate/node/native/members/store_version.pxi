@@ -7,7 +7,8 @@ own program, in a form that release 0.1 answers with a refusal. Versions above S
 (`first_use.pxi`).
 
 Since version 2 a cluster has an origin: random bytes that distinguish it from another cluster whose members have the same names, as
-staging and production often do. The entry that raises the version contains it.
+staging and production often do. The entry that raises the version contains it. In a new cluster, that is the founding
+(`founding.pxi`).
 
 One entry grants a limited number of waiters, and the next entry continues. If none follows, the leader proposes one that does
 nothing else.
@@ -96,7 +97,9 @@ cdef int ask_member(Loop *loop, uint64_t member, uint8_t question, answer_functi
     return 1
 
 
-cdef int propose_command(Loop *loop, uint8_t operation, const uint8_t *body, size_t length) except -1 nogil:
+cdef int propose_command(
+    Loop *loop, uint8_t operation, const uint8_t *body, size_t length, uint8_t version=COMMAND_VERSION
+) except -1 nogil:
     """Propose a command that no client has asked for."""
     cdef buffer *data = buffer_new(COMMAND_HEAD + length)
     cdef uint8_t *at
@@ -106,7 +109,7 @@ cdef int propose_command(Loop *loop, uint8_t operation, const uint8_t *body, siz
         return 0  # try again later
     at = <uint8_t *>data.bytes
     memset(at, 0, COMMAND_HEAD)
-    at[0] = COMMAND_VERSION
+    at[0] = version
     at[1] = operation
     memcpy(at + <int>COMMAND_HEAD, body, length)
     new_entry.term = 0
@@ -168,8 +171,9 @@ cdef int version_tick(Loop *loop, uint64_t now) except -1 nogil:
         set_origin(&loop.peers, store.origin)
     if loop.raft.role != LEADER:
         return 0
+    found_cluster(loop)  # if the log had no room at the election
     if needs_new_version(loop) and now >= loop.members.next_version_check:
-        # A restored cluster may have a later version, and still needs an origin.
+        # A cluster that an earlier release has restored may have a later version, and still needs an origin.
         raise_version(loop, max(store.cluster_version, <uint8_t>STORE_VERSION_AUTOMATIC), now)
     if not store.due.empty() and loop.core.log.last_index == loop.applied.index:
         memset(nothing, 0, sizeof(nothing))

@@ -16,7 +16,7 @@ cdef int apply_entries(Loop *loop, Update *update) except -1 nogil:
     cdef proposal_iterator at
     cdef Request *request
     cdef buffer *result
-    cdef uint64_t index
+    cdef uint64_t index, revision
     cdef size_t start, end
     loop.applied.results.length = 0
     apply_and_hold(loop, first, <const entry *>update.apply.data(), count, &loop.applied.results, &loop.applied.result_ends)
@@ -48,7 +48,8 @@ cdef int apply_entries(Loop *loop, Update *update) except -1 nogil:
                 and (<uint8_t *>request.command.bytes)[1] == OPERATION_SESSION_OPEN):
             bind_session(loop, request.process, load_le64(loop.applied.results.bytes + start + RESULT_NUMBER))
         # It was applied. If there is no memory for the result, the outcome is reported as unknown.
-        answer_with(loop, request, OUTCOME_DONE if result != NULL else OUTCOME_CONNECTION_LOST, index, result)
+        revision = index + loop.store.revision_offset
+        answer_with(loop, request, OUTCOME_DONE if result != NULL else OUTCOME_CONNECTION_LOST, revision, result)
     return wake_waiters(loop)
 
 

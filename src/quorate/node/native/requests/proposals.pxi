@@ -345,7 +345,7 @@ cdef int finish_reads(Loop *loop, Batch *batch, uint64_t index) except -1 nogil:
     cdef size_t i
     for i in range(batch.requests.size()):
         if batch.requests[i].kind == REQUEST_READ:
-            answer(loop, batch.requests[i], OUTCOME_DONE, index)
+            answer(loop, batch.requests[i], OUTCOME_DONE, index + loop.store.revision_offset)
         else:
             answer_read(loop, batch.requests[i])
     return 0

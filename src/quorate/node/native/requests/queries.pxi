@@ -61,7 +61,7 @@ cdef int answer_query(Loop *loop, Request *request, const query *decoded) except
         short = read_acquisition(version, decoded.session, decoded.acquisition, out) < 0
     elif decoded.what == QUERY_EXPIRIES:
         short = read_expiries(
-            version, decoded.start, decoded.end, min(decoded.limit, <uint32_t>EXPIRIES_PER_ANSWER),
+            store, version, decoded.start, decoded.end, min(decoded.limit, <uint32_t>EXPIRIES_PER_ANSWER),
             &loop.key_ages.checkpoints, clock_microseconds() // 1000, out,
         ) < 0
     else:
@@ -167,11 +167,11 @@ cdef bint is_ahead(Loop *loop, const Request *request) noexcept nogil:
     if request.kind == REQUEST_QUERY:
         return (
             request_query(request.command.bytes, request.command.length, &decoded) == 0 and decoded.local
-            and decoded.min_revision > loop.core.log.last_index
+            and decoded.min_revision > loop.core.log.last_index + loop.store.revision_offset
         )
     return (
         request.kind == REQUEST_WATCH and request_watch(request.command.bytes, request.command.length, &watch) == 0
-        and watch.after > loop.core.log.last_index
+        and watch.after > loop.core.log.last_index + loop.store.revision_offset
     )
 
 
@@ -279,7 +279,7 @@ cdef int answer_status(Loop *loop, Request *request) except -1 nogil:
         if loop.queries.status == NULL:
             return refuse_for_memory(loop, request)
     loop.queries.produced += loop.queries.status.length
-    answer_with(loop, request, OUTCOME_DONE, loop.applied.index, buffer_retain(loop.queries.status))
+    answer_with(loop, request, OUTCOME_DONE, applied_revision(loop.store), buffer_retain(loop.queries.status))
     return QUERY_HANDLED
 
 
@@ -294,10 +294,10 @@ cdef int take_read(Loop *loop, Request *request) except -1 nogil:
     cdef Waiter *waiter
     if request.command == NULL or request_query(request.command.bytes, request.command.length, &decoded) != 0:
         return refuse_query(loop, request, OUTCOME_MALFORMED)
-    # A copy that was never complete would deny keys that exist. A digest names its own index.
+    # A copy that was never complete would deny keys that exist. A digest names its own revision.
     if not decoded.local or not (loop.applied.has_caught_up or decoded.what == QUERY_DIGEST):
         return QUERY_NEEDS_ROUND
-    if decoded.min_revision <= loop.applied.index:
+    if decoded.min_revision <= applied_revision(loop.store):
         return QUERY_HANDLED if defer_query(loop, request) else answer_query(loop, request, &decoded)
     if not has_room(loop, request):
         return refuse_query(loop, request, OUTCOME_OVERLOADED)
@@ -381,7 +381,7 @@ cdef int take_watch(Loop *loop, Request *request) except -1 nogil:
     cdef watch_request decoded
     cdef Waiter *waiter
     cdef const WatchedRange *watched
-    cdef uint64_t complete = loop.applied.index
+    cdef uint64_t complete = applied_revision(loop.store)
     cdef bint is_kept
     if request.command == NULL or request_watch(request.command.bytes, request.command.length, &decoded) != 0:
         return refuse_query(loop, request, OUTCOME_MALFORMED)
@@ -391,7 +391,7 @@ cdef int take_watch(Loop *loop, Request *request) except -1 nogil:
         return QUERY_HANDLED
     waiter = new Waiter()
     waiter.request = request
-    waiter.after = decoded.after
+    waiter.after = watch_start(loop.store, decoded.after)
     waiter.spaces = decoded.spaces
     waiter.events_most = max(min(decoded.events_most, <uint32_t>EVENTS_PER_ANSWER), 1)
     waiter.bytes_most = min(decoded.bytes_most, <uint32_t>ROW_BYTES_PER_ANSWER)
@@ -405,7 +405,7 @@ cdef int take_watch(Loop *loop, Request *request) except -1 nogil:
     else:
         is_kept = collect_scanned(loop, waiter, &complete)
     if (
-        not is_kept or not waiter.positions.empty() or complete < loop.applied.index
+        not is_kept or not waiter.positions.empty() or complete < applied_revision(loop.store)
         or request.expires_at <= clock_microseconds() + POLL_MIN_US
     ):
         answer_watch(loop, waiter, not is_kept, complete if is_kept else waiter.after)
@@ -447,7 +447,7 @@ cdef int take_await(Loop *loop, Request *request) except -1 nogil:
     waiter.request = request
     waiter.session = decoded.session
     waiter.acquisition = decoded.acquisition
-    if decoded.min_revision > loop.applied.index:
+    if decoded.min_revision > applied_revision(loop.store):
         return park_for_revision(loop, waiter, decoded.min_revision)
     if answer_await(loop, waiter, False):
         del waiter
@@ -516,7 +516,7 @@ cdef int wake_waiters(Loop *loop) except -1 nogil:
                 mark_event(queries, event_at(store, position), position)
         seen = queries.seen_revision
         queries.seen_position = history.end
-        queries.seen_revision = loop.applied.index
+        queries.seen_revision = applied_revision(loop.store)
         for i in range(queries.due.size()):
             waiter = queries.due[i]
             waiter.is_due = False
@@ -533,15 +533,15 @@ cdef int wake_waiters(Loop *loop) except -1 nogil:
                     queries.ready_watches.push_back(waiter.request)
                 else:
                     use_watched_range(loop, waiter)
-                    answer_watch(loop, waiter, False, loop.applied.index)
+                    answer_watch(loop, waiter, False, applied_revision(loop.store))
                 del waiter
             elif answer_await(loop, waiter, False):
                 del waiter
         queries.due.clear()
-        while not queries.by_revision.empty() and dereference(queries.by_revision.begin()).first <= loop.applied.index:
+        while not queries.by_revision.empty() and dereference(queries.by_revision.begin()).first <= applied_revision(loop.store):
             retry_waiter(loop, dereference(queries.by_revision.begin()).second)
     queries.seen_position = history.end
-    queries.seen_revision = loop.applied.index
+    queries.seen_revision = applied_revision(loop.store)
     return 0
 
 
@@ -567,7 +567,7 @@ cdef int expire_waiter(Loop *loop, Waiter *waiter) except -1 nogil:
         unpark_waiter(loop, waiter)
         if waiter.request.kind == REQUEST_WATCH:
             use_watched_range(loop, waiter)
-            answer_watch(loop, waiter, False, loop.applied.index)
+            answer_watch(loop, waiter, False, applied_revision(loop.store))
         else:
             answer(loop, waiter.request, OUTCOME_EXPIRED, 0)
     del waiter

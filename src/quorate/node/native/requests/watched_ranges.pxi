@@ -53,12 +53,12 @@ cdef WatchedRange *use_watched_range(Loop *loop, const Waiter *watch) except? NU
         watched = &ranges.by_hash[hash]
         watched.name.assign(<const char *>watch.start, watch.start_length)
         watched.is_prefix = has_prefix
-        watched.since = loop.applied.index
+        watched.since = applied_revision(loop.store)
         ranges.bytes += watched_range_cost(watched)
         if has_prefix:
             ranges.prefixes[watch.start_length] += 1
     watched.by_use = ranges.by_use.insert(ranges.by_use.end(), hash)
-    watched.used_at = loop.applied.index
+    watched.used_at = applied_revision(loop.store)
     return watched
 
 

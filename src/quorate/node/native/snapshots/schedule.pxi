@@ -107,7 +107,7 @@ cdef void limit_growth(Loop *loop) noexcept nogil:
     if snapshots.own != PROGRESS_NONE:
         growth = snapshots.log_since - snapshots.log_covered
         # What only a backup holds must not stop writes, because its client may read slowly. limit_backups() ends it instead.
-        held = forest_held_bytes(loop.store.trees, snapshots.held_index) if snapshots.own == PROGRESS_WORKING else 0
+        held = forest_held_bytes(loop.store.trees, snapshots.held_revision) if snapshots.own == PROGRESS_WORKING else 0
         is_overdue = snapshots.was_due_at_start or snapshots.log_since >= 2 * snapshot_interval(loop)
         is_hurried = is_overdue or held > forest_bytes(loop.store.trees) // 3 + SMALL_STORE_BYTES
         if growth_max:

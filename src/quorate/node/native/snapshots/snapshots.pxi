@@ -194,7 +194,7 @@ cdef int begin_snapshot(Loop *loop, uint64_t now) except -1 nogil:
     job.id = new_snapshot_id(snapshots)
     job.begun_at = now
     job.base_index = tail_base(loop.core, job.index)
-    snapshots.held_index = job.index
+    snapshots.held_revision = job.content.version.revision
     copy_configuration(job, configuration, configuration_index)
     snapshots.own = PROGRESS_WORKING
     snapshots.log_covered = snapshots.log_since

@@ -23,7 +23,7 @@ cdef int queue_hello(Peers *peers, uint32_t slot, uint64_t to) except -1 nogil:
     part.bytes = payload
     part.length = length
     connection.out.resize(start + FRAME_HEADER + length)
-    frame_encode(connection.out.data() + start, KIND_HELLO, peers.fingerprint | HELLO_CHECKS_HEADERS, &part, 1)
+    frame_encode(connection.out.data() + start, KIND_HELLO, peers.fingerprint | HELLO_CHECKS_HEADERS | HELLO_FOUNDS, &part, 1)
     memcpy(connection.out.data() + start + FRAME_HEADER, payload, length)
     return queue_connection(peers, slot)
 
@@ -117,6 +117,7 @@ cdef int receive_hello(Peers *peers, uint32_t slot, const frame *received, uint6
     peer.incarnation = load_le64(at + 25)
     peer.refusal_sent = 0
     peer.endpoint = endpoint
+    peer.predates_foundings = not received.group & HELLO_FOUNDS
     connection.state = OPEN
     connection.checks_headers = received.group & HELLO_CHECKS_HEADERS
     connection.fingerprint = received.group

@@ -24,6 +24,7 @@ cdef enum:
     HELLO_MAX = 600             # largest hello, of a member or a client
     HELLO_VERSION = 1
     HELLO_CHECKS_HEADERS = 1    # a bit in the group of a hello's frame, which releases before 0.4 ignore
+    HELLO_FOUNDS = 2            # another one: the sender can apply a founding
     ORIGIN_BYTES = 30           # u64 0, u32 0, REQUEST_MEMBERS, MEMBERS_ORIGIN, the origin: a request that is never answered
     CHUNK_BEFORE_HELLO = 1024   # to receive into before the hello
     CHUNK_BYTES = 65536

@@ -1,6 +1,6 @@
 """How a key's time to live goes on over elections and restarts.
 
-While the store has such keys, every member records when it applied which revision (store/ages.pxi). It keeps these ages in the
+While the store has such keys, every member records when it applied which entry (store/ages.pxi). It keeps these ages in the
 note AGES. Once in each term, the leader and each other member ask each other for theirs. So a member that is new, or was down,
 learns of the time that it has missed. Only the time in which no member runs is not counted.
 
