@@ -38,8 +38,8 @@ enum { COMMAND_VERSION = 1, COMMAND_HEAD = 24, NONCE_BYTES = 16 };
  *    4: a transaction may use the reserve of a full store
  *    5: keys may have a time to live
  *    6: an increment may give a new key a time to live, and keep that of an existing key
- *    7: every increment keeps the time to live of its key; conditions may compare numbers, and by <= and >=;
- *       revisions may be ahead of the log's indexes
+ *    7: every increment keeps the time to live of its key, or gives it one; conditions may compare numbers, and
+ *       by <= and >=; revisions may be ahead of the log's indexes
  *
  * A cluster moves up to STORE_VERSION_AUTOMATIC by itself, and further only when a command needs it. A new cluster
  * begins with STORE_VERSION_FOUNDING. */

@@ -151,6 +151,15 @@ def test_increment_keeps_the_deadline(client, write, refund):
     assert expiry_of(client, b"k").ttl == 3600
 
 
+@pytest.mark.parametrize("refund", REFUNDS)
+def test_increment_begins_a_window_after_a_late_refund(client, refund):
+    client.increment("k", ttl=0.001)
+    until(lambda: client.get("k") is None)
+    REFUNDS[refund](client)
+    assert client.increment("k", ttl=3600) == 0
+    assert expiry_of(client, b"k").ttl == 3600
+
+
 def test_increment_keeps_the_deadline_of_a_write_that_is_still_in_flight(client):
     client.increment("other", ttl=3600)
     futures = [client.submit(op.increment("k", ttl=3600)), client.submit(op.increment("k", -1))]

@@ -289,7 +289,7 @@ class Model:
     ) -> tuple[bytes, bytes, int, int, int]:
         """Return the arguments of ``write`` for an increment."""
         old = self.keys.get(key)
-        since, kept_ms = old.cohort if old else (self.index, ttl_ms)
+        since, kept_ms = old.cohort if old and (old.ttl_ms or self.version < 7) else (self.index, ttl_ms)
         keeps = ttl_ms or (self.version >= 7 and not owned)
         lifetime = (kept_ms, since) if keeps and kept_ms else (0, 0)
         return key, b"%d" % self.sum(key, by), session if owned else 0, *lifetime

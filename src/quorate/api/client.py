@@ -263,8 +263,8 @@ class Client:
     ) -> int:
         """Add to a key that holds a 64-bit decimal integer, and return the sum. A missing key counts as 0.
 
-        An existing key keeps its deadline, or stays without one. With ``ttl``, a key that this call creates is deleted
-        after so many seconds. With ``session``, the key ends with that session instead.
+        A key that has a deadline keeps it. With ``ttl``, any other key is deleted after so many seconds. With
+        ``session``, the key ends with that session instead.
 
         Raises Rejected if the value is not such a number, or if the sum does not fit. With ``ttl``, raises Unsupported
         on other services, and until all members support it.

@@ -208,7 +208,7 @@ def delete_range(start: Key = "", end: Key = "", *, prefix: Key | None = None, l
 def increment(key: Key, by: int = 1, *, owned: bool = False, ttl: float | None = None) -> Operation[int]:
     """Add to a key that holds a 64-bit decimal integer. A missing key counts as 0. The result is the sum.
 
-    An existing key keeps its deadline. With ``ttl``, a key that this creates is deleted after so many seconds.
+    A key that has a deadline keeps it. With ``ttl``, any other key is deleted after so many seconds.
     """
     if owned:
         check_switch("owned", owned)

@@ -29,10 +29,10 @@ cdef inline Lifetime put_lifetime(uint64_t ttl_ms) noexcept nogil:
 
 
 cdef inline Lifetime increment_lifetime(const StoreState *store, const item *before, uint64_t ttl_ms, uint64_t owner) noexcept nogil:
-    """Return `ttl_ms` for a new key, and for another key the lifetime that it keeps."""
+    """Return the lifetime that a key keeps, or else `ttl_ms`. Before version 7, only a new key gets that."""
     cdef Lifetime lifetime = put_lifetime(0)
     cdef bint keeps = ttl_ms != 0 or (store.cluster_version >= STORE_VERSION_COUNTERS and not owner)
-    if ttl_ms and before == NULL:
+    if ttl_ms and (before == NULL or (store.cluster_version >= STORE_VERSION_COUNTERS and not item_has_ttl(before))):
         lifetime.ttl_ms = ttl_ms
         lifetime.since = store.writing  # stored from the start, so that a full store accepts the next increment
     elif keeps and before != NULL and item_has_ttl(before):

@@ -8,8 +8,9 @@ version. The client's session sends the write again, as it does during an electi
 prevents the upgrade, the refusal is final. Its outcome is then that of earlier releases, which cannot read the command.
 
 An increment without a time to live looks the same in all versions, but only from version 7 on does it keep its key's deadline. So
-it needs that version if the key has a time to live in this node's store, or is about to get one through this node. Any other
-increment leaves the version alone.
+it needs that version if the key has a time to live in this node's store, or is about to get one through this node. Likewise,
+only from version 7 on does an increment give its time to live to an existing key that has none. Any other increment leaves the
+version alone.
 """
 
 from quorate.store._csrc cimport (
@@ -28,8 +29,8 @@ from quorate.store._csrc cimport (
 cdef uint64_t OBSTACLE_VALID_US = 500000  # how long a follower repeats what the leader said; sessions retry much sooner
 
 
-cdef bint write_keeps_deadline(Loop *loop, uint8_t operation, view key, uint64_t ttl_ms, bint is_owned) noexcept nogil:
-    """Return whether a write has a deadline to keep that versions before 7 would remove. Remember keys that get one."""
+cdef bint write_needs_deadline(Loop *loop, uint8_t operation, view key, uint64_t ttl_ms, bint is_owned) noexcept nogil:
+    """Return whether a write leaves its key with a deadline only from version 7 on. Remember keys that get one."""
     cdef uint64_t key_hash
     cdef uint64_t *recent
     cdef const item *row
@@ -39,12 +40,15 @@ cdef bint write_keeps_deadline(Loop *loop, uint8_t operation, view key, uint64_t
     recent = &loop.first_use.expiring[key_hash % (sizeof(loop.first_use.expiring) // sizeof(uint64_t))]
     if ttl_ms:
         recent[0] = key_hash
+    if operation != OPERATION_INCREMENT:
         return False
     row = forest_get(loop.store.trees, KEYS, key.bytes, key.length)
+    if ttl_ms:
+        return row != NULL and not item_has_ttl(row)
     return recent[0] == key_hash or (row != NULL and item_has_ttl(row))
 
 
-cdef bint command_keeps_deadline(Loop *loop, const uint8_t *bytes, size_t length) noexcept nogil:
+cdef bint command_needs_deadline(Loop *loop, const uint8_t *bytes, size_t length) noexcept nogil:
     cdef command decoded
     cdef command_part part
     cdef uint32_t at = 0
@@ -52,9 +56,9 @@ cdef bint command_keeps_deadline(Loop *loop, const uint8_t *bytes, size_t length
     if command_decode(bytes, length, COMMAND_VERSION, &decoded, &newer) != NULL:
         return False
     if decoded.operation != OPERATION_TRANSACTION:
-        return write_keeps_deadline(loop, decoded.operation, decoded.key, decoded.key_ttl_ms, decoded.flags & COMMAND_OWNED)
+        return write_needs_deadline(loop, decoded.operation, decoded.key, decoded.key_ttl_ms, decoded.flags & COMMAND_OWNED)
     while command_part_next(&decoded, &at, &part):
-        if write_keeps_deadline(loop, part.operation, part.key, part.ttl_ms, part.owned):
+        if write_needs_deadline(loop, part.operation, part.key, part.ttl_ms, part.owned):
             return True
     return False
 
@@ -67,7 +71,7 @@ cdef inline uint8_t needed_version(Loop *loop, const Request *request) noexcept 
         return STORE_VERSION_COUNTERS
     if STORE_VERSION_TTL <= loop.store.cluster_version < STORE_VERSION_COUNTERS and length >= COMMAND_HEAD and (
         for_ttl or bytes[1] in (OPERATION_INCREMENT, OPERATION_TRANSACTION)
-    ) and command_keeps_deadline(loop, bytes, length):
+    ) and command_needs_deadline(loop, bytes, length):
         return STORE_VERSION_COUNTERS
     return for_ttl
 
@@ -98,7 +102,7 @@ cdef int describe_obstacle(const Peer *peer, uint8_t version, bint is_silent, st
     elif version == STORE_VERSION_KEPT_TTL:
         why.assign(b"cannot increment a key with a ttl before all members support it: member ")
     else:
-        why.assign(b"cannot compare numbers, or keep a key's deadline without ttl=, before all members support it: member ")
+        why.assign(b"cannot compare numbers, or keep or add a deadline in an increment, before all members support it: member ")
     why.append(peer.name)
     if is_silent:
         why.append(b" does not answer; start it, or remove it")
