@@ -122,6 +122,9 @@ def test_ages_of_another_history_expire_nothing(tmp_path):
 @pytest.mark.parametrize("old_python", [release("8cc7a125")])
 def test_nodes_can_be_rolled_back_until_the_first_increment_with_a_ttl(tmp_path, old_python):
     with Served(tmp_path, SHORT_LOGS) as cluster, quorate.connect(cluster.url, timeout=PATIENCE) as client:
+        cluster.start("abc", old_python)
+        cluster.put("filler")
+        cluster.stop("abc")
         cluster.start("abc")
         cluster.settle("abc")
         client.put("due", b"", ttl=HOUR)
