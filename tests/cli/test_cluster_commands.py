@@ -16,7 +16,6 @@ import quorate
 from cli.running import Command
 from node.clusters import Cluster, free_sockets, until
 from quorate.cli import main
-from quorate.cli.commands.status import _age
 from quorate.testing import ProcessCluster
 
 PATIENT = ("--timeout", "40")
@@ -195,7 +194,3 @@ def test_unreachable_cluster_is_reported_in_time(command: tuple[str, ...], tmp_p
     assert result.exit_code == 1
     assert address in result.output
     assert "Traceback" not in result.output
-
-
-def test_durations_have_readable_units() -> None:
-    assert [_age(seconds) for seconds in (0.5, 99.9, 3600, 200_000)] == ["0 s", "99 s", "60 min", "55 h"]

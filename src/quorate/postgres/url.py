@@ -18,6 +18,7 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode
 from quorate._paths import absolute_if_exists
 from quorate._system import TCP_KEEPIDLE
 from quorate.client.urls import bare, has_credential, is_utf8
+from quorate.engine.addresses import split_address
 from quorate.errors import ConfigError
 from quorate.postgres.dialects import PASSWORD_OPTIONS, as_url
 
@@ -183,8 +184,11 @@ def parse_url(text: str, invalid: str = "invalid store: expected 'cluster' or") 
 
 
 def _split_port(address: str) -> tuple[str, str]:
-    host, port = re.fullmatch(r"(.*?)(?::(\d+))?", address).groups("")  # type: ignore[union-attr]
-    return host.strip("[]"), port
+    try:
+        host, port = split_address(address)
+    except ValueError as error:  # the address is not quoted, because it may be a part of a password
+        raise ConfigError(f"invalid host in the PostgreSQL URL: {error}") from None
+    return host, "" if port is None else str(port)
 
 
 def _tcp_address(address: str, options: dict[str, str]) -> tuple[str, int] | None:

@@ -15,6 +15,7 @@ from quorate.backends.etcd.http2 import Status
 from quorate.backends.etcd.lease_ids import is_successor, session_of
 from quorate.backends.reply import Reply
 from quorate.backends.service import KeyRow, NoSpace
+from quorate.engine.addresses import join_address
 from quorate.errors import (
     AccessDenied,
     ConfigError,
@@ -183,7 +184,7 @@ class MemberConnection:
     """A connection to one member. Methods may be called from any thread."""
 
     def __init__(self, host: str, port: int, context: ssl.SSLContext | None, on_failure: Callable[[], None]) -> None:
-        self.address: Final = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self.address: Final = join_address(host, port)
         self.version = ""
         self.has_user = False
         self.reports_progress = True  # whether the progress of watches may be requested

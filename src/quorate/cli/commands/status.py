@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import click
 
+from quorate._durations import format_duration
 from quorate.api.connect import connect
 from quorate.backends.urls import is_service_url
 from quorate.cli import visible
@@ -163,7 +164,7 @@ def _show(members: list[dict[str, Any]]) -> None:
             visible(str(member.get("name", member["id"]))), visible(member["address"]),
             describe_role(member), str(member["term"]), str(member["commit"]), str(member["applied"]),
             str(lag), f"{member['disk'].get('sync_p99_us', 0) / 1000:.2f}", str(member["sessions"]), f"{memory:.0f}",
-            _age(member["uptime"]),
+            format_duration(member["uptime"]),
         ])  # fmt: skip
     out.print(fitted(out, columns, rows, left=3, spare=("commit", "MiB", "sessions", "term")))
     for member in members:
@@ -214,14 +215,3 @@ def _show_comparison(comparison: dict[str, Any]) -> None:
     if verdict == "different" and all(member["result"] != "same" for member in comparison["members"]):
         verdict = "no_majority"
     click.echo(VERDICT_WORDS[verdict].format_map(comparison))
-
-
-def _age(seconds: float) -> str:
-    """Format a duration.
-
-    >>> _age(59.9), _age(3600), _age(200_000)
-    ('59 s', '60 min', '55 h')
-    """
-    if seconds < 100:
-        return f"{int(seconds)} s"
-    return f"{seconds / 60:.0f} min" if seconds < 100 * 60 else f"{int(seconds / 3600)} h"

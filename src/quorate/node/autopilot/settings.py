@@ -129,7 +129,7 @@ def _reachable_address(setting: str, text: str) -> str:
     ('nodes.internal:7400', '[::1]:7400')
     """
     written = str(text).strip().removeprefix("quorate://")
-    address = parse_address(written if ":" in written.rpartition("]")[2] else f"{written}:{PORT}")
+    address = parse_address(written, default_port=PORT)
     if address.host in WILDCARDS:
         raise ConfigError(f"invalid address {text!r} in {setting}: nobody can connect to it; write that of a host")
     if re.search(r"[^\w.:%-]", address.host) or len(str(address).encode()) > ADDRESS_BYTES_MAX:

@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from quorate.engine.addresses import split_address
+
 __all__ = ["host_of", "hosts_of", "read_boot_id"]
 
 OWN_HOST: Final = ("unix", "127.0.0.1", "::1")
@@ -25,7 +27,7 @@ def host_of(address: str) -> str:
     >>> [host_of(address) for address in ("10.0.0.1:7400", "[fd00::1]:7400", "Web1:80", "127.0.0.1:1", "unix:/a:b")]
     ['10.0.0.1', 'fd00::1', 'web1', 'localhost', 'localhost']
     """
-    host = "unix" if address.startswith("unix:") else address.rpartition(":")[0].strip("[]").lower()
+    host = "unix" if address.startswith("unix:") else split_address(address)[0].lower()
     return "localhost" if host in OWN_HOST else host
 
 
