@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import ipaddress
 import os
 import socket
@@ -68,6 +69,7 @@ def _resolve(
     return infos  # type: ignore[return-value]
 
 
+@functools.lru_cache(maxsize=1024)  # the autopilot splits the address of each member in every round
 def split_address(text: str) -> tuple[str, int | None]:
     """Return the host, which may be empty, and the port if there is one. Raises ValueError.
 

@@ -130,7 +130,7 @@ async def test_overdue_reminder_is_found_among_future_ones(future_reminders, pat
         patient.broken.add("nurse")
         await patient.ward("z").plan(-600)
         [text] = texts(await health_with(client, "reminders_overdue"))
-        assert text == "Ward has 1 overdue reminder, for 10 min"
+        assert text == "Ward has 1 overdue reminder, for 10 minutes"
         patient.broken.clear()
         await health_with(client)
 

@@ -230,7 +230,7 @@ async def test_start_whose_input_no_longer_fits_is_set_aside_and_holds_nothing_u
     await schedules.set("a", q.Every(3600), world.Digest, "x")
     await deploy(world, version := World(has_digest=False, has_numbers=True))
     await world.advance(4500)
-    await until(lambda: reason(world, "messages_set_aside"), "schedules has 1 set-aside message, for 15 min")
+    await until(lambda: reason(world, "messages_set_aside"), "schedules has 1 set-aside message, for 16 minutes")
     await schedules.set("a", q.Every(3600), version.Digest, 7)
     await world.advance(3600)
     history = [(run.outcome, run.error) for run in (await schedules.get("a")).history]
@@ -266,7 +266,7 @@ async def test_start_waits_in_sight_while_a_deployment_lacks_its_target(world, s
     await deploy(world, World(has_digest=False))
     await world.advance(150)
     assert ((await schedules.get("a")).active, await outcomes(schedules)) == ((run_id(1),), ["skipped"] * 2)
-    await until(lambda: reason(world, "messages_waiting"), "schedules has 1 waiting message, for 2 min")
+    await until(lambda: reason(world, "messages_waiting"), "schedules has 1 waiting message, for 2 minutes")
     await deploy(world, version := World())
     await until(lambda: outcomes(schedules), ["skipped", "skipped", "done"])
     assert len(version.begun) == 1

@@ -68,7 +68,7 @@ def test_own_host_is_the_local_address_toward_other_machines(monkeypatch: pytest
     monkeypatch.setattr(addresses.socket, "socket", Probe)
     monkeypatch.setattr(addresses.socket, "getaddrinfo", resolve)
     assert find_own_host(["unknown", "me", "other"]) == "10.0.0.7"
-    assert find_own_host(["six"]) == "[fd00::7]"
+    assert find_own_host(["six"]) == "fd00::7"
     assert find_own_host(["me"]) == find_own_host([]) == "127.0.0.1"
 
 

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from quorate._durations import format_duration
 from quorate.app.placement.history import Event
 from quorate.app.placement.table import Table, advise_worker, explain_undeclared
 from quorate.app.stats.traffic import RecentCalls, kind_of_error
@@ -325,8 +326,7 @@ def _judge_store(reports: Mapping[str, Report], backlog: Mapping[str, Backlog]) 
 
 
 def _describe_filling(filling: Filling, backlog: Mapping[str, Backlog]) -> str:
-    left = f"{filling.seconds // 60:.0f} min" if filling.seconds < 7200 else f"{filling.seconds // 3600:.0f} h"
-    state = f"at its current growth rate the cluster's store will be full in {left}"
+    state = f"at its current growth rate the cluster's store will be full in {format_duration(filling.seconds)}"
     if not filling.seconds:
         state = f"the cluster's store is {filling.used / filling.most:.0%} full"
     unit = "bytes for one client" if filling.limit == "client_bytes" else filling.limit.removeprefix("store_")
@@ -400,7 +400,7 @@ def _judge_clocks(reports: Mapping[str, Report]) -> Iterator[Reason]:
 
 def describe_clock(worker: str, offset: float, others: str) -> str:
     """Return the text for a worker whose clock is ``offset`` seconds ahead."""
-    difference = f"{_duration(abs(offset))} {'ahead of' if offset > 0 else 'behind'}"
+    difference = f"{format_duration(abs(offset))} {'ahead of' if offset > 0 else 'behind'}"
     return f"the clock of {worker} is {difference} that of {others}: check the time synchronization of their machines"
 
 
@@ -434,7 +434,7 @@ def _judge_queues(queues: Sequence[QueueLoad]) -> Iterator[Reason]:
         component, counts, oldest = f"queue:{queue.name}", queue.total.counts, queue.total.oldest_wait
         waiting = _count(counts["incoming"] + counts["waiting"], "waiting task")
         if oldest > queue.behind:
-            text = f"the queue {queue.name} is behind: it has {waiting}, the oldest for {_duration(oldest)}"
+            text = f"the queue {queue.name} is behind: it has {waiting}, the oldest for {format_duration(oldest)}"
             yield Reason("queue_behind", component, text)
         if queue.is_paused:
             yield Reason("queue_paused", component, f"the queue {queue.name} is paused, with {waiting}")
@@ -490,12 +490,8 @@ def _describe(component: str, pile: WorkCount, noun: str) -> str:
     >>> _describe("Cart", WorkCount(5000, 200.0, True), "waiting message")
     'Cart has at least 5,000 waiting messages, the oldest for at least 3 min'
     """
-    least, age = "at least " * pile.is_partial, _duration(pile.age)
+    least, age = "at least " * pile.is_partial, format_duration(pile.age)
     return f"{component} has {least}{_count(pile.count, noun)}, {'the oldest ' * (pile.count > 1)}for {least}{age}"
-
-
-def _duration(seconds: float) -> str:
-    return f"{seconds:.0f} s" if seconds < 120 else f"{seconds // 60:,.0f} min"
 
 
 def _count(number: int, noun: str) -> str:

@@ -11,12 +11,13 @@ from quorate import aio
 from quorate.api import node as threaded
 from quorate.backends.urls import is_service_url, parse_service_url
 from quorate.client.urls import parse_url
-from quorate.engine.addresses import parse_address
+from quorate.engine.addresses import join_address, parse_address, split_address
 from quorate.errors import AccessDenied, ConfigError, Unsupported
 
 __all__ = ["advertised_address", "choose_addresses", "split_advertised", "wants_port"]
 
 DISCARD_PORT = 9
+ANY_HOSTS = ("0.0.0.0", "::", "")
 
 
 def wants_port(listen: str | None, advertise: str | None, *, has_tunnel: bool) -> bool:
@@ -46,11 +47,11 @@ async def choose_addresses(
     own_host = await asyncio.get_running_loop().run_in_executor(None, find_own_host, await find_hosts(target))
     host = host or own_host
     # A socket serves one family, so it must be that of the advertised address. A name may stand for either.
-    is_ipv6 = host.startswith("[")
+    is_ipv6 = ":" in host
     if listen is None:
-        listen = f"{host if is_ipv6 and not own_host.startswith('[') else own_host}:0"
-    elif listen.startswith(("0.0.0.0:", "[::]:")) and _is_ip_address(host.strip("[]")):
-        listen = f"{'[::]' if is_ipv6 else '0.0.0.0'}:{listen.rpartition(':')[2]}"
+        listen = join_address(host if is_ipv6 and ":" not in own_host else own_host, 0)
+    elif listen.startswith(("0.0.0.0:", "[::]:")) and _is_ip_address(host):
+        listen = join_address("::" if is_ipv6 else "0.0.0.0", split_address(listen)[1] or 0)
     return listen, advertise or own_host
 
 
@@ -68,7 +69,7 @@ async def find_hosts(target: aio.Client | aio.Node | threaded.Node | str | None)
         return [host for host, _ in parse_service_url(target).hosts]
     else:
         addresses = list(parse_url(target).addresses)
-    return [address.rpartition(":")[0].strip("[]") for address in addresses if not address.startswith("unix:")]
+    return [split_address(address)[0] for address in addresses if not address.startswith("unix:")]
 
 
 def find_own_host(hosts: Iterable[str]) -> str:
@@ -82,7 +83,7 @@ def find_own_host(hosts: Iterable[str]) -> str:
         except OSError:
             continue
         if not own.startswith("127.") and own != "::1":
-            return f"[{own}]" if ":" in own else own
+            return own
     return "127.0.0.1"
 
 
@@ -92,7 +93,10 @@ def is_any_host(listen: str) -> bool:
     >>> is_any_host("0.0.0.0:7500"), is_any_host("[::]:7500"), is_any_host("10.0.0.1:7500")
     (True, True, False)
     """
-    return listen.rpartition(":")[0].strip("[]") in ("0.0.0.0", "::", "")
+    try:
+        return split_address(listen)[0] in ANY_HOSTS
+    except ValueError:  # the server reports it
+        return False
 
 
 def advertised_address(advertise: str | None, address: str) -> str:
@@ -104,30 +108,26 @@ def advertised_address(advertise: str | None, address: str) -> str:
     if advertise is None:
         return address
     host, port = split_advertised(advertise)
-    return f"{host}:{port or address.rpartition(':')[2]}"
+    return join_address(host, port or split_address(address)[1] or 0)
 
 
-def split_advertised(advertise: str) -> tuple[str, str]:
-    """Return the host, in brackets if it is an IPv6 address, and the port if there is one. Raises ConfigError.
+def split_advertised(advertise: str) -> tuple[str, int]:
+    """Return the host, and the port or 0. Raises ConfigError.
 
     >>> split_advertised("fd00::7"), split_advertised("[::1]:7500"), split_advertised("h1")
-    (('[fd00::7]', ''), ('[::1]', '7500'), ('h1', ''))
+    (('fd00::7', 0), ('::1', 7500), ('h1', 0))
     """
-    host, port = advertise, ""
-    if ":" in advertise and _is_ip_address(advertise):
-        host = f"[{advertise}]"
-    elif ":" in advertise.rpartition("]")[2]:
-        host, _, port = advertise.rpartition(":")
     try:
-        is_valid = parse_address(f"{host}:{port or 1}").path is None and not is_any_host(f"{host}:1")
-    except ConfigError:
+        host, port = (advertise, None) if _is_ip_address(advertise) else split_address(advertise)
+        is_valid = host not in ANY_HOSTS and parse_address(join_address(host, 1 if port is None else port)).path is None
+    except ConfigError, ValueError:
         is_valid = False
     if not is_valid:
         raise ConfigError(
             f"cannot advertise {advertise!r}: expected an address at which other workers reach this one, as HOST, "
             "HOST:PORT or [IPv6]:PORT"
         )
-    return host, port
+    return host, port or 0
 
 
 def _is_ip_address(host: str) -> bool:

@@ -33,6 +33,7 @@ from quorate.app.core.records.wire import Challenge, decode_greeting
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.listener import set_keepalive
 from quorate.app.transport.machines import describe_machine, has_taken_over_node, is_same_network
+from quorate.engine.addresses import split_address
 
 __all__ = ["LifeSigns"]
 
@@ -151,13 +152,14 @@ class LifeSigns:
 
     async def _connect(self, process: WorkerProcess, tries: int) -> _Probe:
         """Make several overlapping connection attempts, and return the first that succeeds. Raises OSError."""
-        loop, (host, _, port) = asyncio.get_running_loop(), process.address.rpartition(":")
+        loop = asyncio.get_running_loop()
         first: asyncio.Future[_Probe | None] = loop.create_future()  # None stands for a refusal
 
         async def try_once(probe: _Probe) -> None:
             outcome: _Probe | None = probe
             try:
-                await loop.create_connection(lambda: probe, host.strip("[]"), int(port))
+                host, port = split_address(process.address)
+                await loop.create_connection(lambda: probe, host, port or 0)
             except ConnectionRefusedError:
                 outcome = None
             except OSError, ValueError:  # a route or a name may be missing only for a moment

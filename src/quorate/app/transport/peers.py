@@ -45,6 +45,7 @@ from quorate.app.transport.routes import Router
 from quorate.app.transport.stamps import OtherCopy, StampChecker, StampSource, StampUnavailable
 from quorate.app.transport.waiting import wait_for
 from quorate.app.tunnel.tunnel import Tunnel
+from quorate.engine.addresses import split_address
 from quorate.errors import ConnectionLost, Moved, Overloaded, QuorateError, Unreachable
 
 __all__ = ["Answer", "Peer", "Peers"]
@@ -253,9 +254,10 @@ class _ConnectionAttempt:
             raise Unreachable(why if self._tunnel is None else f"through the tunnel: {why}") from None
 
     async def _connect(self, stream: socket.socket | None, unused: contextlib.ExitStack) -> Challenge:
-        loop, (host, _, port) = asyncio.get_running_loop(), self.peer.address.rpartition(":")
+        loop = asyncio.get_running_loop()
         if stream is None:
-            await loop.create_connection(self._new_protocol, host.strip("[]"), int(port), ssl=self._tls)
+            host, port = split_address(self.peer.address)
+            await loop.create_connection(self._new_protocol, host, port or 0, ssl=self._tls)
         else:
             unused.pop_all()  # the transport closes the socket from now on
             name = None if self._tls is None else "tunnel"

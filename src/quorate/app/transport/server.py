@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hmac
 import os
 import socket
@@ -17,6 +16,7 @@ from quorate.app.transport.connection import CLOSE_SECONDS, Connection
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.listener import Listener, Visitor
 from quorate.app.transport.stamps import Stamper
+from quorate.engine.addresses import join_address, split_address
 from quorate.errors import ConfigError
 
 __all__ = ["Receiver", "Server"]
@@ -63,9 +63,11 @@ class Server:
 
     async def start(self, address: str) -> str:
         """Listen, and return the address with the actual port. Raises ConfigError if the address cannot be used."""
-        host, _, port = address.rpartition(":")
         try:
-            return f"{host}:{await self._listener.start(host.strip('[]'), _parse_port(port))}"
+            host, port = split_address(address)
+            if port is None:
+                raise ValueError("the port is missing, and a port is a number up to 65535")
+            return join_address(host, await self._listener.start(host, port))
         except (OSError, ValueError) as error:
             raise ConfigError(
                 f"cannot listen at {address!r}: {error}; give listen='host:port' of this machine, or on PostgreSQL "
@@ -208,10 +210,3 @@ class Server:
         if self._connections:
             self._disconnected = asyncio.get_running_loop().create_future()
             await asyncio.wait([self._disconnected], timeout=seconds)
-
-
-def _parse_port(text: str) -> int:
-    with contextlib.suppress(ValueError):
-        if 0 <= (port := int(text)) < 65_536:  # the resolver would use the port modulo 65536
-            return port
-    raise ValueError("a port is a number from 0 to 65535")
