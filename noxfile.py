@@ -149,7 +149,7 @@ def apps(session: nox.Session, tiers: str = "not (costly or slow)") -> None:
 
 @nox.session
 def upgrades(session: nox.Session) -> None:
-    """Replace the running nodes and workers of the last release, one at a time, and kill relays meanwhile."""
+    """Replace the nodes of the last release one at a time and its workers at once, and kill relays meanwhile."""
     with installed_release(session, LAST_RELEASE) as old_python:
         check_promises(session, "mixed")
         report(str(session.run("python", "tests/nightly/arrivals", old_python, "--kills=3", silent=True)).splitlines())

@@ -35,7 +35,7 @@ from peers.durable.common import PATIENCE, free_port, process, python, until, wh
 from quorate import aio
 from quorate.app.admin.connection import open_admin
 from quorate.app.placement.table import WORKERS
-from quorate.app.worker.joining import TTL_SECONDS
+from quorate.app.worker.setup import TTL_SECONDS
 from quorate.testing import PostgresServer, ProcessCluster
 
 CALLERS = 64

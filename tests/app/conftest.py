@@ -18,7 +18,6 @@ from app.support.event_loop import LONGEST_WAIT
 from app.support.interpreted import interpreted
 from app.support.paths import APPS
 from quorate.app import App
-from quorate.app.placement import membership
 from quorate.testing import ProcessCluster, apps
 
 _numbers = itertools.count(time.time_ns() // 1_000_000)  # an external server may still have the keys of earlier runs
@@ -92,24 +91,6 @@ def url(address: str) -> str:
     if address.startswith("postgres"):  # the path is the database, and an app's name is unique in its schema
         return f"{address}{'&' if '?' in address else '?'}schema=test_{next(_numbers)}"
     return f"{address}/test-{next(_numbers)}"
-
-
-@pytest.fixture
-def not_finalized(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes workers in this process create apps as Quorate 0.3 does, until ``FormatGuard.finalize()``."""
-    monkeypatch.setattr(membership, "NEW_APP_FORMAT", 3)
-
-
-@pytest.fixture
-def finalized_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes workers in this process create apps as Quorate 0.4 does: finalized, but without the newest forms."""
-    monkeypatch.setattr(membership, "NEW_APP_FORMAT", 4)
-
-
-@pytest.fixture
-def without_queues(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes workers in this process create apps as Quorate 0.5 does, whose tasks stay with their owners."""
-    monkeypatch.setattr(membership, "NEW_APP_FORMAT", 5)
 
 
 @pytest.fixture

@@ -13,8 +13,6 @@ import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, Gate, new_node, until
 from app.support.large_apps import declare_tasks, is_settled, large_app
-from quorate.app.core import rules
-from quorate.app.core.batches import guarded_rows_max
 from quorate.app.placement import membership
 from quorate.app.placement.table import COMPONENTS, WORKERS
 from quorate.app.stores.cluster import ClusterStore
@@ -65,7 +63,6 @@ async def test_workers_that_start_together_serve_all_tasks_and_log_nothing(url, 
         first, _ = await asyncio.gather(*starts)
         await until(lambda: is_settled(first.watcher.table, 2))
         assert [await tasks[number].execute(1) for number in (0, TASKS - 1)] == [1, TASKS]
-        assert first.watcher.table.finalized_format == rules.NEWEST_FORMAT
         assert [line for line in logged(caplog) if "over directly" not in line] == []
 
 
@@ -77,9 +74,8 @@ async def test_next_worker_completes_a_registration_that_was_cut_short(monkeypat
         async with half_registered(app, client, monkeypatch) as (_, starting):
             starting.cancel()
             await asyncio.wait([starting])
-        async with app.run(client, ttl=PATIENCE) as worker:
+        async with app.run(client, ttl=PATIENCE):
             assert [await task.execute(0) for task in tasks.values()] == list(tasks)
-            assert worker.watcher.table.marker_formats == dict.fromkeys(app.definitions, rules.NEWEST_FORMAT)
 
 
 @pytest.mark.parametrize("slots", [2, 3])
@@ -136,16 +132,12 @@ async def test_outage_of_the_store_logs_one_line_for_all_components(monkeypatch,
 
 
 @in_event_loop
-async def test_large_app_is_finalized_exported_imported_and_removed(url, tmp_path, finalized_once, caplog):
+async def test_large_app_is_exported_imported_and_removed(url, tmp_path, caplog):
     app, tasks = large_app(TASKS, slots=1)
     async with app.run(url, ttl=30) as worker:
         table = worker.watcher.table
         await until(lambda: is_settled(table, 1))
         assert await tasks[TASKS - 1].at("kept").execute(1) == TASKS
-        assert (await command(url, "finalize", "large", "--yes")).exit_code == 0
-        await until(lambda: table.finalized_format, rules.NEWEST_FORMAT)
-        transactions = -(-TASKS // guarded_rows_max(worker.client.capabilities))
-        assert len(set(table.declaration_revisions.values())) == transactions
     status = await command(url, "status", "large")
     assert status.output.count("without an owner") == 10
     assert f"and {TASKS - 10} more of this kind" in status.output
@@ -162,9 +154,15 @@ async def test_large_app_is_finalized_exported_imported_and_removed(url, tmp_pat
 
 
 @in_event_loop
-async def test_task_without_a_worker_for_its_label_hides_no_other_runs(without_queues):
+async def test_workflow_without_a_worker_for_its_label_hides_no_other_runs():
     app, tasks = large_app(2)
-    declare_tasks(app, [7, 8], slots=2, where=["gpu"])
+    for name in "task_7", "task_8":  # workflows, because any worker can own the slots of a task
+
+        @app.workflow(name=name, slots=2, where=["gpu"])
+        class OnGpu(q.Workflow[None, None]):
+            async def run(self, input: None) -> None:
+                pass
+
     advice = "no worker has the labels gpu; start one with `quorate app run MODULE:APP --label gpu`"
 
     async def completed():

@@ -97,9 +97,9 @@ class Site(contextlib.AsyncExitStack):
 
     # Workers and faults
 
-    async def start_worker(self, name, *options, python=sys.executable):
+    async def start_worker(self, name, *options):
         command = [
-            python,
+            sys.executable,
             *self._command,
             f"--name={name}",
             "--processes=3",

@@ -68,9 +68,9 @@ class Workers:
         self._run_python, self._url, self._table = run_python, url, table
         self._processes = []
 
-    async def add(self, python, count=1):
+    async def add(self, count=1):
         self._processes += [
-            self._run_python(python, "noting_app.py", f"{self._url}?timeout={PATIENCE}") for _ in range(count)
+            self._run_python(sys.executable, "noting_app.py", f"{self._url}?timeout={PATIENCE}") for _ in range(count)
         ]
         await until(self._is_settled)
 
@@ -79,7 +79,7 @@ class Workers:
         return is_settled(self._table, len(self._processes))
 
     async def replace_oldest(self):
-        await self.add(sys.executable)
+        await self.add()
         oldest = self._processes.pop(0)
         oldest.terminate()
         await until(oldest.poll, 0)
@@ -112,7 +112,7 @@ async def test_deployment_and_kill_of_the_leader(service, run_python, tmp_path):
     with cluster_of(service, 3) as cluster:
         async with noting_app.app.connect(cluster.url) as caller:
             workers = Workers(run_python, cluster.url, caller.watcher.table)
-            await workers.add(sys.executable, 2)
+            await workers.add(2)
             async with tasks_run_once(tmp_path):
                 cluster.leader().kill()
                 await workers.replace_oldest()
@@ -145,19 +145,6 @@ def test_app_with_460_tasks_runs_with_default_settings_and_survives_a_kill(servi
         cluster.start()  # it has to read the end of the first worker's sessions from its log
         with quorate.connect(cluster.url, timeout=PATIENCE) as client:
             assert client.put("after", b"")
-
-
-@needs_old_release
-@in_event_loop
-async def test_old_workers_are_replaced_one_at_a_time(service, deployments, run_python, tmp_path):
-    url = deployments.new(service, "plain").url
-    async with noting_app.app.connect(url) as caller:
-        workers = Workers(run_python, url, caller.watcher.table)
-        await workers.add(OLD_PYTHON, 2)
-        assert [worker.format for worker in caller.watcher.table.workers.values()] == [6, 6]
-        async with tasks_run_once(tmp_path):
-            await workers.replace_oldest()
-            await workers.replace_oldest()
 
 
 @needs_old_release

@@ -11,7 +11,6 @@ from backends.hosting import Site, eventually
 from backends.servers import ETCD
 from backends.setups import SETTINGS, cluster_of
 from backends.test_etcd_elections import elect, leases_of, revoke
-from earlier import release
 
 pytestmark = pytest.mark.slow
 
@@ -63,25 +62,3 @@ async def test_workers_notice_nothing(tmp_path):
         await site.finish("long")
         assert not site.repeated()
         assert not any(REJOINED in site.log_of(name) for name in site.workers)
-
-
-@pytest.mark.parametrize("old_python", [release("d090fc9f")])
-@in_event_loop
-async def test_worker_joins_again_instead_of_moving_beside_an_earlier_release(tmp_path, old_python):
-    async with ElectingSite(ETCD, tmp_path) as site:
-        await site.open()
-        await site.start_worker("w1", "--processes=1")
-        await site.begin("long", [on_loop, in_thread, LoopStep], ["w1"])
-        known = await site.elect()
-        await eventually(lambda: not known & leases_of(site.cluster))
-
-        await site.start_worker("w2", "--processes=1", python=old_python)
-        await eventually(lambda: site.log_of("w1").count(REJOINED) == 1)
-        await site.run_tasks("mixed")
-
-        await site.elect()
-        await eventually(lambda: site.log_of("w1").count(REJOINED) == 2)
-        await site.run_tasks("elected")
-        await site.finish("long")
-        assert not site.repeated()
-        assert REJOINED not in site.log_of("w2")

@@ -11,7 +11,7 @@ import pydantic
 
 import quorate.app as q
 from quorate.app.delivery import receipts
-from quorate.app.worker import joining
+from quorate.app.worker import setup
 from quorate.app.workflows.attempts import attempt
 
 SIZE = int(os.environ["SOAK_TASKS"])
@@ -19,7 +19,7 @@ RETENTION_SECONDS = 20
 SLICE_ITEMS = 10_000
 CONTAINERS = (dict, set, list, collections.deque)
 
-joining.TTL_SECONDS = 15.0  # on a busy machine, a full collection outlasts the default lease
+setup.TTL_SECONDS = 15.0  # on a busy machine, a full collection outlasts the default lease
 attempt.HOLD_SECONDS = float(os.environ["SOAK_HOLD_SECONDS"])
 attempt.BUSY_KEY_WAIT_SECONDS = attempt.HOLD_SECONDS / 2
 receipts.RELEASE_SECONDS = min(receipts.RELEASE_SECONDS, attempt.HOLD_SECONDS / 5)

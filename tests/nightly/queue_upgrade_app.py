@@ -1,8 +1,7 @@
-"""The app of the script `queue_upgrade`, for both releases. As a program, it is the caller of the old release."""
+"""The app of the script `queue_upgrade`, for both releases. As a program, it fills the backlog."""
 
 import asyncio
 import os
-import sys
 import time
 from pathlib import Path
 
@@ -74,22 +73,9 @@ async def fill():
         await asyncio.gather(*(task.at(id, after=after, timeout=60).start(id) for id in IDS[name]))
 
 
-async def call():
-    """Start each task, and read the status, the list and the results, both while runs wait and afterward."""
-    for name, task in TASKS.items():
-        runs = [task.at(f"call-{name}-{number}", after=3 if task is delayed else None) for number in range(8)]
-        await asyncio.gather(*(run.start(run.id) for run in runs))
-        statuses = {(await run.status()).status for run in runs}
-        assert statuses <= {"queued", "running", "completed"}, statuses
-        assert {run.id for run in runs} <= {status.id async for status in app.runs(task)}
-        for run in runs:
-            print(run.id, await run.result())
-            assert (await run.status()).status == "completed"
-
-
 async def main():
     async with app.connect(os.environ["QUORATE_URL"]):
-        await {"fill": fill, "call": call}[sys.argv[1]]()
+        await fill()
 
 
 if __name__ == "__main__":

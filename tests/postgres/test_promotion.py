@@ -17,10 +17,8 @@ from app.support.fault_rig import end_session, until
 from postgres.ledger import PATIENCE, make_app
 from postgres.setups import role_of
 from quorate import aio
-from quorate.app.core import rules
 from quorate.app.core.durations import DefaultTimeout
 from quorate.app.placement import membership
-from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.store import Address, Commit
 from quorate.app.stats.problems import PROBLEMS
@@ -223,13 +221,11 @@ async def test_task_that_calls_a_component_waits_for_the_pause_and_is_not_repeat
         assert (await run.result(timeout=PATIENCE), calling) == (1, ["ben"])
 
 
-@pytest.mark.parametrize("cause", ["frozen_seconds", "format", pytest.param("no runs", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("cause", ["frozen_seconds", pytest.param("no runs", marks=pytest.mark.slow)])
 @in_event_loop
-async def test_other_workers_join_only_after_the_pause_and_can_stop_before(postgres, cause, monkeypatch):
+async def test_other_workers_join_only_after_the_pause_and_can_stop_before(postgres, cause):
     url, app = f"{postgres.limited_url()}&max_lease=2", make_app()[0] if cause == "no runs" else Shop().app
     options = {"ttl": 2, "stop_seconds": HOUR} | ({"frozen_seconds": 0} if cause == "frozen_seconds" else {})
-    if cause == "format":
-        monkeypatch.setattr(membership, "NEW_APP_FORMAT", rules.QUEUES.first_format)
     async with app.run(url, **options):
         pass
     await begin_pause(postgres, url)
@@ -239,18 +235,6 @@ async def test_other_workers_join_only_after_the_pause_and_can_stop_before(postg
         await begin_pause(postgres, url)
         await end_session(running)
         await until(lambda: running.membership._session, None)
-
-
-@in_event_loop
-async def test_finalizing_ends_the_wait_of_a_worker(postgres, alone, monkeypatch):
-    monkeypatch.setattr(membership, "NEW_APP_FORMAT", rules.QUEUES.first_format)
-    shop = Shop()
-    async with shop.app.run(alone, ttl=10) as running:
-        await begin_pause(postgres, alone)
-        await end_session(running)
-        await until(lambda: running.membership._session, None)
-        await FormatGuard("ledger", running.client, running.watcher).finalize()
-        await complete(shop.mail, "first")
 
 
 @pytest.mark.slow

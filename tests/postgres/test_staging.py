@@ -149,7 +149,7 @@ def test_commands_of_a_copy_refuse_the_store_of_the_original(deployment, postgre
         running.call(account("anna").deposit(99))
         for verb, *arguments in (
             ["remove", "--yes"], ["import", file, "--replace"], ["migrate", "--slots", "Account=2"],
-            ["finalize", "--yes"], ["release-receipts", "--yes"], ["export", f"{file}-2"],
+            ["export", f"{file}-2"],
         ):  # fmt: skip
             result = invoke("app", verb, "ledger", *arguments, "--url", copied, "--store", store, cwd=tmp_path)
             assert "another copy of the app" in " ".join(result.output.split()), verb
@@ -195,7 +195,7 @@ def test_export_names_no_worker_and_no_store(postgres, tmp_path):
 @pytest.mark.parametrize("deployment", [copying.dump], indirect=True)
 def test_worker_without_stamps_is_recognized_by_its_renewals(deployment, postgres, monkeypatch, patient_handshakes):
     (url, copy), (app, account), (caller, far_account) = deployment, make_app(), make_app()
-    # A worker of Quorate 0.6 has no stamp in its greeting, and no process id in its row.
+    # This worker has no stamp in its greeting, and no process id in its row.
     monkeypatch.setattr("quorate.app.transport.stamps.Stamper.next_stamp", b"")
     monkeypatch.setattr("quorate.app.worker.runs.process_id", lambda stamp: "")
     monkeypatch.setattr("quorate.app.worker.joining.process_id", lambda stamp: "")
@@ -277,7 +277,6 @@ def test_state_is_found_at_the_given_url_without_workers(deployment, tmp_path, m
         "state get ledger Account anna": "100",
         "reminders ledger": "bonus",
         "messages ledger": "",
-        "finalize ledger --yes": "",
         "export ledger file": "exported",
     }.items():
         result = invoke("app", *words.split(), "--url", moved, cwd=tmp_path)

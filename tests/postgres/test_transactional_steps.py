@@ -284,7 +284,7 @@ class StillOwner:
     """Passes the attempt's entry on to the store, so that only the store's fence can refuse it."""
 
     def __init__(self, site, transaction: StepTransaction):
-        self.stored, self.key, self.formats = site.stored, transaction.mark.key, site.engine.formats
+        self.stored, self.key = site.stored, transaction.mark.key
         self.engine = self.tasks = self
         self.start = asyncio.create_task
 

@@ -3,10 +3,7 @@
 import asyncio
 import contextlib
 import logging
-import os
 import re
-import subprocess
-from pathlib import Path
 
 import pytest
 
@@ -156,37 +153,6 @@ async def test_no_port_is_refused_where_it_cannot_work(postgres, url):
         await app.run(url, listen="none").__aenter__()
     with pytest.raises(ConfigError, match="cannot advertise 'h1' with listen='none'"):
         await app.run(postgres.limited_url(), listen="none", advertise="h1").__aenter__()
-
-
-EARLIER_CALLER = """
-async def call():
-    app, account = ledger.make_app()
-    async with app.connect(url):
-        await account("anna", timeout=1).balance()
-
-asyncio.run(call())
-"""
-
-
-@pytest.mark.slow
-@in_event_loop
-async def test_no_port_finalizes_the_app_and_is_unreachable_for_the_earlier_release(postgres):
-    if not (python := os.environ.get("QUORATE_60881CC4_PYTHON")):
-        pytest.skip("QUORATE_60881CC4_PYTHON is not set")
-    (app, _), url = make_app(), postgres.limited_url()
-
-    async def last_error_of(code):
-        line = [python, "-c", f"import asyncio, ledger; url = {url!r}\n{code}"]
-        result = await asyncio.to_thread(subprocess.run, line, cwd=Path(__file__).parent, capture_output=True)
-        return result.stderr.decode().strip().rpartition("\n")[2]
-
-    assert await last_error_of("ledger.deposit(url, None)") == ""
-    async with app.run(url) as worker:
-        assert (worker.watcher.table.rolls_back_to, await last_error_of(EARLIER_CALLER)) == ("0.6", "")
-    assert await last_error_of("ledger.deposit(url, None)") == ""
-    async with app.run(url, listen="none") as worker:
-        assert worker.watcher.table.rolls_back_to is None
-        assert re.match(r"quorate\S*Unreachable: .*cannot reach the worker", await last_error_of(EARLIER_CALLER))
 
 
 @in_event_loop

@@ -36,16 +36,16 @@ def story(*events, retention=0, **settings):
 
 ENQUEUE, LONG_DEATH = Event(0.1, "enqueue", run="T/e1"), Event(0, "kill", down=4.0)
 LOST_COMMIT = Event(0, "spoil", cue="commit", of=f"{relay.RELAY}/", fate="lost", seconds=0.3)
-BUGS = {
+BUGS = {  # two rows with the same id become messages
     "twice": (
         "a row gets only one run",
         (Relay, "_load_state", forget_the_last_round),
-        story(Event(0, "refuse_deletions"), Event(0, "kill", cue="erased"), ENQUEUE, knobs=arrivals.BEFORE_FINALIZE),
+        story(Event(0, "refuse_deletions"), Event(0, "kill", cue="erased"), ENQUEUE, ENQUEUE),
     ),
     "never": (
         "a row gets a run",
         (relay.IncomingRelay, "_store_messages", delete_before_the_commit),
-        story(LOST_COMMIT, ENQUEUE, knobs=arrivals.BEFORE_FINALIZE),
+        story(LOST_COMMIT, ENQUEUE, ENQUEUE),
     ),
     "young": (
         "the age of a run counts from its row",

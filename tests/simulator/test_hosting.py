@@ -5,7 +5,6 @@ import pytest
 from simulator.playing.play import judge
 from simulator.stories.story import Event, Node, Story
 
-OLD_FORMAT = {"placement.membership.NEW_APP_FORMAT": 6}
 each_kind = pytest.mark.parametrize("kind", ["workflow", pytest.param("task", marks=pytest.mark.slow)])
 
 
@@ -88,14 +87,8 @@ def test_death_is_noticed_in_time(kind, events, settings, seconds):
     assert play(kind, events, {"seconds": 2}, **settings)[0][1] < seconds
 
 
-@pytest.mark.parametrize("settings", [{"frozen_seconds": (0,)}, {"knobs": OLD_FORMAT}])
-def test_attempt_ends_with_its_session_without_patience_or_finalize(settings):
-    assert play("task", [hit("end_session")], {"seconds": 3}, **settings)[1] == ["canceled", "succeed"]
-
-
-def test_attempt_is_kept_after_finalize():
-    events = [Event(0, "finalize"), hit("end_session")]
-    assert play("workflow", events, {"seconds": 3}, start=4, knobs=OLD_FORMAT)[1] == ["succeed"]
+def test_attempt_ends_with_its_session_without_patience():
+    assert play("task", [hit("end_session")], {"seconds": 3}, frozen_seconds=(0,))[1] == ["canceled", "succeed"]
 
 
 def test_new_limit_stops_applying_when_its_only_worker_dies():

@@ -68,7 +68,7 @@ BUGS = {
         story([Node("step", starts=1, plan=("fail",), attempts=2)]),
     ),
     "the failure of a sibling overtakes the result of a committed step": (
-        Edit("quorate.app.workflows.replay.replay", " or rules.CANCEL_AWAITS_SQL.holds_in(self._record.format)", ""),
+        Edit("quorate.app.workflows.replay.replay", " or not old_rules.leaves_transactions(self._record)", ""),
         "the run follows the model",
         story(
             [Node("gather", [BOOK, Node("undo", transaction=True)], [Node("step", seconds=0.5, plan=("decline",))])],

@@ -63,7 +63,7 @@ from quorate.app.worker.monitoring import (
 )
 from quorate.app.worker.runs import WorkerRuns, open_child_processes
 from quorate.app.worker.setup import Blueprint, Target, WorkerOptions, WorkerSetup
-from quorate.app.worker.storage import open_storage
+from quorate.app.worker.storage import convert_old_data, open_storage
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.operations.deployment import DeploymentCheck
 from quorate.client.reporting.exits import hides_locals
@@ -218,16 +218,16 @@ class Running:
     async def _serve(self, setup: WorkerSetup, secret: bytes) -> None:
         """Start the subsystems of a worker. They stop in the reverse order, so read upward for the shutdown."""
         # 1. The store, and all that executes the app's code.
-        storage = await open_storage(setup)
-        self.store = storage.store
+        binding = await open_storage(setup)
+        self.store = binding.store
         processes = open_child_processes(setup)
-        self._components = components = WorkerComponents(setup, storage, self.deadlines, self.used)
+        self._components = components = WorkerComponents(setup, binding, self.deadlines, self.used)
         self.host, self.dispatcher, self.expiry = components.host, components.dispatcher, components.expiry
         self.scheduler = open_jobs(setup, components)
         self.databases = open_databases(setup, components)
         self.incoming = open_incoming_tasks(setup, components)
         self.limit_clients = open_limits(setup, components)
-        listener = WorkerListener(setup, components, storage.binding)
+        listener = WorkerListener(setup, components, binding)
         runs = WorkerRuns(setup, components, processes)
         runs.open(listener, self.limit_clients, self.databases)
         self.engine, self.queues = runs.engine, runs.queues
@@ -237,15 +237,16 @@ class Running:
 
         # 2. Connections from other processes. They stay open until the worker has left the app.
         self.monitor = new_monitor(setup, self.host, self.limit_clients, self.databases, self.incoming)
-        self.indexes = components.open_indexes(storage, self._index_client)
+        self.indexes = components.open_indexes(binding, self._index_client)
         runs.report_to(self.monitor, self.databases)
         handler = open_request_handler(setup, components, runs, self.monitor, self.indexes)
         self.server = await listener.listen(handler, secret)
         self.topics, self.deployment = listener.topics, runs.deployment
 
         # 3. Membership. Its stop hands the slots over and waits for attempts, for which it needs all of the above.
+        await convert_old_data(setup, binding)
         worker = describe_worker(setup, listener, runs, self.scheduler)
-        self.membership = await new_membership(setup, worker, storage, components, listener, runs, self.indexes)
+        self.membership = await new_membership(setup, worker, binding, components, listener, runs, self.indexes)
         await join(setup, self.membership, listener, runs)
         components.start(self.membership, self.limit_clients)
         publish_problems(components, self.membership)
@@ -257,9 +258,8 @@ class Running:
         listener.start_background_work()
         start_checks(setup, components, self.monitor, self.membership)
         watch_history(setup, self.monitor)
-        await storage.finalize_format(components.tasks, has_port=listener.has_port)
         await runs.store_offers(worker)
-        await components.start_expiry()
+        components.start_expiry()
 
     async def __aexit__(self, *exception: object) -> None:
         if self.process == os.getpid():  # a fork must not stop the worker of its parent

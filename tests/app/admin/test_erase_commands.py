@@ -1,15 +1,18 @@
-"""``quorate app erase`` and ``release-receipts``."""
+"""``quorate app erase``."""
 
-import asyncio
 import time
 import uuid
 
+import msgspec
+import pytest
+
+import quorate
 from app.admin.conftest import on_every_store
 from app.support.apps.admin_app import Account, Card, app
 from app.support.fault_rig import until
-from app.support.stored_rows import mentions, rows
-from quorate.app.delivery import receipts
-from quorate.app.placement.table import RECEIPTS
+from app.support.stored_rows import mentions
+from quorate.app.core.records.processes import WorkerProcess
+from quorate.app.placement.table import PROCESSES
 from quorate.app.sync import SyncRunning
 
 CARD = "00000000-0000-0000-0000-000000000007"
@@ -40,39 +43,7 @@ def test_erase_comes_after_the_last_write_of_the_instance_and_rejects_bad_input(
     assert "unknown component" in shell.run("erase bank Cart a -y", code=2).stderr
 
 
-@on_every_store
-def test_upgraded_app_releases_receipts_only_after_the_command(
-    not_finalized, shell, worker, store, impatient, monkeypatch
-):
-    monkeypatch.setattr(receipts, "RELEASE_SECONDS", 0.01)
-    monkeypatch.setattr(receipts, "WAITING_SECONDS", 0.01)
-    running = worker._reconnect()
-    table = running.watcher.table
-
-    async def count(kind):
-        return sum(row.kind == kind for row in await rows(running))
-
-    async def prepare():
-        await running.client.delete(RECEIPTS)  # as in an app that an older worker has created
-        await until(lambda: table.receipts, b"")
-        await Account.at("frozen").credit(-1)
-        await asyncio.gather(*(Account.at("anna").pay(to, 1) for to in ("ben", "cleo", "frozen")))
-        await until(lambda: count("failed"), 1)
-        await until(lambda: count("message"), 0)
-
-    worker.call(prepare())
-    shell.run(f"release-receipts bank --store {store}", input="n\n", code=1)
-    assert (worker.call(count("received")), table.format) == (3, 2)
-    assert shell.json(f"release-receipts bank -y --store {store}") == {"done": True, "released": 3, "kept": 0}
-    assert (worker.call(count("received")), table.format) == (1, 3)  # that of the message which was set aside
-    shell.run("messages bank --drop all")
-    worker.call(Account.at("anna").pay("ben", 1))
-    worker.call(until(Account.at("ben").balance, 2))
-    worker.call(until(lambda: count("received"), 0))
-    assert shell.json(f"release-receipts bank -y --store {store}")["released"] == 0
-
-
-def test_import_keeps_the_marker_and_the_release_of_receipts_and_counts_as_a_write(not_finalized, shell, url, tmp_path):
+def test_import_counts_as_a_write(shell, url, tmp_path):
     with SyncRunning(lambda: app.run(url)) as worker:
         worker.call(Account.at("anna").pay("ben", 1))
     shell.run("export bank", str(tmp_path / "bank"))
@@ -80,5 +51,31 @@ def test_import_keeps_the_marker_and_the_release_of_receipts_and_counts_as_a_wri
     shell.run("import bank", str(tmp_path / "bank"))
     with SyncRunning(lambda: app.run(shell.url)) as worker:
         table = worker._reconnect().watcher.table
-        assert (table.format, table.receipts, table.imported_at >= before) == (3, b"released", True)
+        assert table.imported_at >= before
         worker.call(until(Account.at("ben").balance, 1))
+
+
+@pytest.mark.parametrize(
+    ("store", "command", "remains"),
+    [
+        ("cluster", "export bank {file} --replace", True),
+        ("cluster", "migrate bank --to-url {url}-copy", True),
+        ("cluster", "import bank {file} --replace", False),
+        ("cluster", "migrate bank --slots Account=3", False),
+        ("cluster", "remove bank -y", False),
+        pytest.param("postgres", "migrate bank --to-store cluster", False, marks=pytest.mark.slow),
+        pytest.param("postgres", "adopt bank", False, marks=pytest.mark.slow),
+    ],
+    indirect=["store"],
+)
+def test_rows_of_processes_are_never_copied_and_end_with_their_state(shell, url, store, tmp_path, command, remains):
+    with SyncRunning(lambda: app.run(url, store=store)) as worker:
+        worker.call(Account.at("anna").credit(1))
+    prefix, file = f".quorate/app/bank/{PROCESSES}", tmp_path / "bank"
+    with quorate.connect(url) as client, quorate.connect(f"{url}-copy") as copy:
+        shell.run(f"export bank {file} --store {store}")
+        exported = file.read_bytes()
+        client.put(f"{prefix}killed", msgspec.json.encode(WorkerProcess("killed", "w1", "unix:/none", 5, 60)))
+        shell.run(f"{command.format(file=file, url=url)} --store {store}")
+        assert (client.count(prefix=prefix), copy.count(prefix=prefix)) == (remains, 0)
+        assert file.read_bytes() == exported

@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import subprocess
 import sys
 from datetime import UTC, datetime
@@ -15,16 +14,14 @@ import quorate
 from app.admin.conftest import on_every_store
 from app.admin.test_transfer import rows_of
 from app.support.apps import index_app
-from app.support.apps.index_app import Record, by_customer, eventually, keys_of, program, refusal
+from app.support.apps.index_app import Record, by_customer, eventually, keys_of, program
 from app.support.fault_rig import new_node
 from cli.running import PATIENCE, until
 from quorate.app.admin.archive import Checksum
-from quorate.app.indexes import client as index_client
-from quorate.app.placement.table import IMPORTED, MARKERS
+from quorate.app.placement.table import IMPORTED
 from quorate.app.state.store import Row
 from quorate.app.sync import SyncRunning
 
-OLD_PYTHON = os.environ.get("QUORATE_FB1F381_PYTHON")
 INDEXES = {
     "by_customer": by_customer,
     "by_day": lambda order: datetime(2026, 1, 1 + order.cents, tzinfo=UTC),
@@ -103,7 +100,7 @@ def test_operators_repair_misfits_and_their_changes_update_indexes(url, store, s
 
 
 @on_every_store
-def test_import_and_migrate_never_leave_an_index_incomplete(not_finalized, url, store, shell, tmp_path):
+def test_import_and_migrate_never_leave_an_index_incomplete(url, store, shell, tmp_path):
     def check(store, slots, expected):
         with serve(url, store, 0, slots, by_customer=by_customer) as (running, order):
             assert running.call(eventually(lambda: keys_of(order.by_customer.find("7")))) == expected
@@ -115,13 +112,10 @@ def test_import_and_migrate_never_leave_an_index_incomplete(not_finalized, url, 
     with serve(url, store, 4, by_customer=by_customer):
         wait_for_builds(shell, "complete")
     shell.run("export orders", str(after), "--store", store)
-    assert [json.loads(path.read_bytes().splitlines()[0])["version"] for path in (before, after)] == [1, 2]
     shell.run("import orders --replace", str(before), "--store", store)
     check(store, 4, ["k1"])
     shell.run("remove orders --yes", "--store", store)
     shell.run("import orders", str(after), "--store", store)
-    with quorate.connect(url) as client:
-        assert b"Quorate 0.3" in client.get(".quorate/app/orders/live/components/Order").value
     check(store, 4, ["k1", "k3"])
     shell.run("migrate orders --slots Order=7 --to-store cluster", "--store", store)
     check("cluster", 7, ["k1", "k3"])
@@ -166,53 +160,6 @@ def test_console_searches_and_shows_builds(url, store, shell):
         assert "is not complete" in words(search(index="inverse"))
 
 
-OLD_WORKER = """
-import asyncio, sys
-import quorate.app as q
-app = q.App("orders")
-
-@app.sharded(slots=4)
-class Order(q.Component[str]):
-    @q.call(idempotent=True)
-    async def put(self, record: dict, fail: bool = False) -> None:
-        await self.state.put(record)
-
-async def main():
-    async with app.run(sys.argv[1], name="old", store=sys.argv[2]):
-        for number in range(20):
-            await Order.at(f"old{number}", timeout=60).put({"customer": "old", "cents": number})
-        print("ready", flush=True)
-        await asyncio.to_thread(sys.stdin.read)
-
-asyncio.run(main())
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(not OLD_PYTHON, reason="QUORATE_FB1F381_PYTHON is not set")
-@on_every_store
-def test_index_waits_for_the_last_old_worker_and_then_keeps_old_workers_out(url, store, monkeypatch):
-    monkeypatch.setattr(index_client, "READY_SECONDS", 0.0)
-
-    @contextlib.contextmanager
-    def old_worker():
-        pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-        with subprocess.Popen([OLD_PYTHON, "-I", "-c", OLD_WORKER, url, store], text=True, **pipes) as process:
-            try:
-                yield process
-            finally:
-                process.kill()
-
-    with old_worker() as first:
-        assert first.stdout.readline() == "ready\n"
-        with serve(url, store, 20, by_customer=by_customer) as (running, order):
-            assert "upgrade or stop old" in running.call(refusal(order.by_customer))
-            first.communicate(timeout=PATIENCE)
-            assert running.call(eventually(order.by_customer.count)) == 40
-    with old_worker() as second:
-        assert "ConfigError" in second.communicate(timeout=PATIENCE)[1]
-
-
 @pytest.mark.slow
 def test_benchmark_measures_every_row(database):
     script = Path(__file__).parents[3] / "bench/__main__.py"
@@ -227,13 +174,15 @@ def test_app_is_listed_although_its_first_row_is_not_text(url, shell):
         assert "orders" in shell.run("status", code=None).stdout
 
 
-def test_export_by_the_old_command_can_be_imported(not_finalized, url, shell, tmp_path):
+def test_export_by_the_old_command_can_be_imported(url, shell, tmp_path):
     """That command copies the marker of format 3 into the kinds, and knows no index rows."""
     with serve(url, "cluster", 4, by_customer=by_customer):
         wait_for_builds(shell, "complete")
     shell.run("export orders", str(tmp_path / "new"))
     header, *lines, _ = map(json.loads, (tmp_path / "new").read_bytes().splitlines())
-    kinds = {name: one | {"kind": one["kind"] + MARKERS[3]} for name, one in header["components"].items()}
+    kinds = {
+        name: one | {"kind": one["kind"] + ", for Quorate 0.3 and later"} for name, one in header["components"].items()
+    }
     lines, checksum = [line for line in lines if line[2] != "index"], Checksum()
     checksum.add(msgspec.convert(lines, list[Row]))
     old = [{"format": "quorate-state", "version": 1, "app": "orders", "components": kinds}, *lines]

@@ -9,8 +9,7 @@ import pytest
 
 import quorate.app as q
 from polling import until
-from quorate import InvalidArgument, Unsupported
-from quorate.app.admin import handler
+from quorate import InvalidArgument
 from quorate.app.sync import SyncRunning
 from quorate.testing import replay
 
@@ -67,15 +66,6 @@ def test_signal_that_would_change_is_refused(shell, result, tmp_path):
         assert advice in shell.run("runs signal till Pay a paid", word, code=2).stderr
     assert "not a workflow" in shell.run("runs signal till Cell a paid 1", code=2).stderr
     assert shell.json("runs show till Pay a")["unread_signals"] == {}
-
-
-def test_worker_that_cannot_parse_a_signal_still_gets_it(shell, result, monkeypatch):
-    def refuse(*arguments):
-        raise Unsupported("this worker does not know the request")
-
-    monkeypatch.setattr(handler, "parse_signal", refuse)
-    shell.run("runs signal till Pay a paid", '{"amount": "12.50"}')
-    assert result() == repr(Payment(Decimal("12.50")))
 
 
 def test_call_reads_a_file_unless_its_parameter_takes_the_word_as_text(shell, result, tmp_path):

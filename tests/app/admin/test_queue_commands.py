@@ -128,7 +128,7 @@ def test_tasks_enqueued_before_the_first_worker_are_reported(shell, url):
         assert caller.call(shop.pdf.status()).incoming == 1
     assert "the task render is in no queue" in shell.run("queues shop").stderr
     assert shell.run("runs list shop").stderr == shell.run("runs list shop --arguments 1").stderr != ""
-    assert "finalized: not known before a worker has run\n" in shell.run("status shop", code=None).stdout
+    assert "conversion" not in shell.run("status shop", code=None).stdout
     shell.run("queues shop pdf --pause")
     with shop.worker():
         until(lambda: stages(shell)["pdf"] == (0, 0, 1, 0, 0, 0))

@@ -16,12 +16,10 @@ from app.support.apps import admin_app
 from app.support.apps.admin_app import Account, Card
 from cli.running import PATIENCE, until
 from quorate.app import Retry
-from quorate.app.admin import requests
 from quorate.app.delivery import outbox
 from quorate.app.sync import SyncRunning
 from quorate.app.transport import connection
 from quorate.app.values.json import from_json, to_json
-from quorate.app.worker import joining
 
 CALL = "call app.support.apps.admin_app:app"
 
@@ -154,13 +152,6 @@ def test_conditional_change_keeps_the_write_of_a_running_call(worker, shell):
     assert worker.call(Account.at("anna").balance()) == 6
 
 
-def test_owner_that_knows_no_conditions_writes_nothing(worker, shell, monkeypatch):
-    monkeypatch.setattr(requests, "Request", requests.Load | requests.ParseKey | requests.Write)  # as in 0.2
-    shell.run("state set bank Account anna 1")
-    assert "needs Quorate 0.3" in shell.run("state set bank Account anna 2 --if-value 1", code=1).stderr
-    assert shell.json("state get bank Account anna")["value"] == 1
-
-
 def test_change_waits_for_the_running_call(worker, shell):
     admin_app.entered.clear()
     admin_app.proceed.clear()
@@ -209,12 +200,6 @@ def test_state_is_read_without_a_worker(url, store, shell):
     if store != "cluster":
         assert "--store" in shell.run("keys bank Account", code=1).stderr
         assert "start a worker" in shell.run("state delete bank Account anna --timeout 2", code=1).stderr
-
-
-def test_older_owner_is_named(url, shell, monkeypatch):
-    monkeypatch.setattr(joining, "NEWEST_FORMAT", 1)
-    with SyncRunning(lambda: admin_app.app.run(url, name="old")):
-        assert "old runs Quorate 0.1" in shell.run("state set bank Account anna 1", code=1).stderr
 
 
 @on_every_store

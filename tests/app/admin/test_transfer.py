@@ -18,9 +18,10 @@ from postgres.ledger import KEYS, deposit, eventually, make_app
 from quorate.app.admin.archive import write_archive
 from quorate.app.admin.removal import REMOVING
 from quorate.app.admin.stopped import StoppedApp
+from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.slots import Declaration
-from quorate.app.placement.table import MARKERS
 from quorate.app.state.store import Row
+from quorate.app.stores.binding import StoreRecord
 from quorate.app.stores.cluster import ClusterRows
 from quorate.app.stores.postgres.store import PostgresStore
 from quorate.errors import ConfigError, ConnectionLost
@@ -136,7 +137,7 @@ class TestTransfer:
             yield rows
 
         components = {"Metrics": Declaration("daemon per node"), "Cart": Declaration("sharded", 4)}
-        asyncio.run(write_archive(tmp_path / "in", "ledger", components, pages()))
+        asyncio.run(write_archive(tmp_path / "in", "ledger", components, pages(), StoreRecord()))
         store = new_store()
         run("import", "in", "--store", store)
         run("export", "out", "--store", store)
@@ -154,8 +155,7 @@ class TestTransfer:
             if json.loads(rows_of(new, "store")[0][1])["unfinished"]:
                 with pytest.raises(ConfigError, match="`quorate app import` has not finished"):
                     deposit(new, store)
-            if count > 1:
-                assert MARKERS[4].encode() in rows_of(new, "live/components/")[0][1]
+            assert json.loads(rows_of(new, "store")[0][1])["version"] == FORMAT  # which old workers refuse
             run("import", "state", "--url", new, "--store", store)
             assert deposit(new, store) == 100
         assert count > 6
@@ -245,7 +245,7 @@ def test_damaged_header_changes_nothing(run, url, tmp_path, has_checksum):
         yield rows
 
     path = tmp_path / "state"
-    asyncio.run(write_archive(path, "ledger", components, pages()))
+    asyncio.run(write_archive(path, "ledger", components, pages(), StoreRecord()))
     data = path.read_bytes() if has_checksum else re.sub(rb',"checksum":"\w+"', b"", path.read_bytes())
     edits = [
         (b'"Cart"', b'"Basket"'), (b'"Cart"', b'"Idle"'), (b'"Till":{"kind":"singleton"},', b""),

@@ -216,7 +216,6 @@ async def test_headers_daemons_and_other_keys_travel_in_rows(open_till):
         await rig.settle()
         assert (await till.Log.at(worker="test").entries(), await till.Render.at(7).entries()) == (["a"], ["b"])
         assert till.headers == [{"user": "anna"}] * 2
-        assert rig.running.watcher.table.is_finalized
 
 
 @in_event_loop

@@ -319,13 +319,10 @@ async def test_pair_with_many_messages_gives_way_to_one_that_waits(rig, other_re
     await until(lambda: received, [0, 100, *range(1, 20)])
 
 
-@pytest.mark.parametrize("keeps_order", [True, False], ids=["this version", "older receiver"])
 @rigged
-async def test_messages_of_a_pair_share_the_commits_of_a_pipelined_receiver(rig, keeps_order):
+async def test_messages_of_a_pair_share_the_commits_of_a_pipelined_receiver(rig):
     sender, inbox = declare(rig, pipeline=True)
     await rig.start(tapped=True)
-    await rig.worker.membership._announce(rig.worker.membership._session, orders_messages=keeps_order)
-    await until(lambda: rig.worker.watcher.table.workers["w1"].orders_messages, keeps_order)
     commit = rig.store.commit
 
     async def slow_commit(changes):
@@ -336,7 +333,7 @@ async def test_messages_of_a_pair_share_the_commits_of_a_pipelined_receiver(rig,
     await sender.at("a").post("Inbox", "b", list(range(40)))
     await until(inbox.at("b").numbers, list(range(40)))
     commits = sum(commit.address.component == "Inbox" for commit in rig.store.commits)
-    assert commits < 30 if keeps_order else commits == 40
+    assert commits < 30
 
 
 @pytest.mark.parametrize("pipeline", [False, True])

@@ -14,7 +14,6 @@ from app.support.stored_rows import DAY, database, hold, kinds, on_every_store, 
 from quorate import Moved
 from quorate.app.core.records.head import decode_head
 from quorate.app.delivery import orphans
-from quorate.app.placement.table import RECEIPTS
 from quorate.testing import run_app
 
 __all__ = ["database", "store"]
@@ -138,17 +137,6 @@ async def test_recreated_sender_is_heard_although_its_clock_is_behind():
         assert await customer.at("ben").payments() == {"1": 1, "2": 1}
 
 
-@in_event_loop
-async def test_app_that_the_last_release_has_created_is_marked_by_its_first_message(not_finalized):
-    app, customer, _ = declare()
-    async with run_app(app) as rig:
-        table = rig.running.watcher.table
-        await customer.at("anna").move("street")
-        assert table.format == 1
-        await customer.at("anna").pay("ben", "1")
-        assert (table.format, table.receipts) == (3, b"released")
-
-
 @pytest.mark.parametrize("slow_calls", [10, 100])
 @in_event_loop
 async def test_slow_calls_do_not_let_nested_results_pile_up(slow_calls):
@@ -228,19 +216,6 @@ async def test_place_of_a_dead_daemon_is_forgotten_only_when_its_last_commit_can
         await until(lambda: first.client.count(prefix="places/"), 1)
         with pytest.raises(Moved):  # or else nobody would sweep its result
             await first.store.commit(late[0])
-
-
-@in_event_loop
-async def test_app_that_has_adopted_state_goes_on_releasing_its_receipts(not_finalized):
-    app, customer, _ = declare()
-    async with run_app(app) as rig:
-        await customer.at("anna").pay("ben", "1")
-        await rig.settle()
-        assert "received" in await kinds(rig.running)
-        await rig.running.client.delete(RECEIPTS)  # the database does not record it
-        await until(lambda: rig.running.watcher.table.receipts, b"")
-        await rig.clock.advance(3600)
-        assert "received" not in await kinds(rig.running)
 
 
 @on_every_store

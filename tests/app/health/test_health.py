@@ -255,8 +255,8 @@ def test_status_exits_with_1_if_unavailable_and_with_strict_unless_healthy(patie
     with SyncRunning(lambda: worker(patient, url)) as running:
         until(lambda: shell.run("status --strict", code=None).exit_code == 0)
         output = shell.run("status clinic").output
-        assert output.startswith("app clinic: healthy\nstore: the cluster (up)\nfinalized: yes")
-        assert output.splitlines()[4].split()[-1] == "1.0"
+        assert output.startswith("app clinic: healthy\nstore: the cluster (up)\n")
+        assert output.splitlines()[3].split()[-1] == "1.0"
         patient.broken.add("nurse")
         running.call(patient.ward("a").plan(-600))
         until(lambda: shell.run("status --strict", code=None).exit_code == 1)

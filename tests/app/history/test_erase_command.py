@@ -18,16 +18,15 @@ from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, row_keys, until
 from quorate.app.delivery.outbox import Outbox
 from quorate.app.history import eraser
-from quorate.app.placement import membership
 from quorate.app.tasks.intake.relay import IncomingRelay
 from quorate.app.workflows.journal import retention
 from quorate.cli.commands.app import run_erase
 
 __all__ = ["database", "store"]
 
-OLD_PYTHON = os.environ.get("QUORATE_60881CC4_PYTHON")
+OLD_PYTHON = os.environ.get("QUORATE_E1BBF8D9_PYTHON")
 OLD_RELEASE = pytest.param(
-    True, marks=[pytest.mark.slow, pytest.mark.skipif(not OLD_PYTHON, reason="QUORATE_60881CC4_PYTHON is not set")]
+    True, marks=[pytest.mark.slow, pytest.mark.skipif(not OLD_PYTHON, reason="QUORATE_E1BBF8D9_PYTHON is not set")]
 )
 
 
@@ -150,29 +149,11 @@ async def test_erasure_of_one_run_waits_until_the_run_is_no_longer_needed(url, m
         assert await mill.ids() == []
 
 
-@in_event_loop
-async def test_run_of_quorate_0_3_is_erased_with_its_timer(url, not_finalized, monkeypatch):
-    monkeypatch.setattr("quorate.app.indexes.client.READY_SECONDS", PATIENCE)
-    app = q.App("clinic")
-
-    @app.workflow(slots=1)
-    class Old(q.Workflow[None, None]):
-        async def run(self, input: None) -> None:
-            pass
-
-    async with app.run(url, ttl=PATIENCE) as worker:
-        await Old.at("a", timeout=PATIENCE).execute(None)
-        assert [run.id async for run in app.runs(Old)] == ["a"]  # waits for the index
-        assert "erased 1 of 1" in await erase(url, "Old --yes")
-        await until(lambda: row_keys(worker.client, worker.store, "reminders", "search", "entries"), [])
-
-
 @pytest.mark.parametrize("is_old", [False, OLD_RELEASE])
 @pytest.mark.parametrize("remedy", ["command", "option"])
 @in_event_loop
 async def test_text_of_the_refusal_leads_out_of_a_full_store(remedy, is_old, monkeypatch):
     speed_up_monitor(monkeypatch)
-    monkeypatch.setattr(membership, "NEW_APP_FORMAT", 6)
     async with contextlib.AsyncExitStack() as stack:
         node = stack.enter_context(quorate.Node("a", listen="127.0.0.1:0", durability="memory"))
         url, mill = f"quorate://{node.address}", Mill()
@@ -188,7 +169,7 @@ async def test_text_of_the_refusal_leads_out_of_a_full_store(remedy, is_old, mon
         options = re.search(r"`quorate app runs erase APP (.*?)`", str(refusal.value))[1]
         assert "`quorate app run " in await erase(url, options, None)
         mill = Mill(min_retention=0) if remedy == "option" else mill
-        worker = await stack.enter_async_context(mill.app.run(client, ttl=PATIENCE))
+        await stack.enter_async_context(mill.app.run(client, ttl=PATIENCE))
         await until(lambda: mill.ids(mill.sift, status="completed"), ["late0"])
         if remedy == "command":
             with pytest.raises(quorate.CallFailed, match=r"runs erase .* min_retention="):
@@ -200,6 +181,5 @@ async def test_text_of_the_refusal_leads_out_of_a_full_store(remedy, is_old, mon
         await mill.Note.at(1, timeout=PATIENCE).write()
         await mill.grind.at("new").aenqueue("stone")
         await until(lambda: mill.ids(status="failed"), ["failed", "new"])
-        assert worker.watcher.table.format == 6
         status = await asyncio.to_thread(Shell(url).run, "status clinic")
         assert ("goes back to" in status.output) == (remedy == "option")

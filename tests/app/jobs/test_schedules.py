@@ -138,11 +138,12 @@ def test_runs_that_a_wrong_clock_has_planned_are_dropped():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_plan_for_new_jobs_is_stable_and_acceptable_to_workers_that_announce_none(seed):
+def test_plan_for_new_jobs_is_stable(seed):
     rng = random.Random(seed)
     jobs = {f"job-{rng.random()}": Timing(seconds=1) for _ in range(10)}
-    silent = [Worker(f"w{number}", "", "", offers={"jobs": Offer()}) for number in range(rng.randint(2, 5))]
-    workers = [Worker("w0", "", "", offers={"jobs": Offer(jobs=jobs)}), *silent[1:]]
-    plan = next_plan("jobs", 64, next_plan("jobs", 64, None, silent[1:]), workers)
+    dropped = Offer(jobs={"dropped": Timing(seconds=1)})
+    older = [Worker(f"w{number}", "", "", offers={"jobs": dropped}) for number in range(1, rng.randint(2, 5))]
+    workers = [*older, Worker("w0", "", "", offers={"jobs": Offer(jobs=jobs)})]
+    plan = next_plan("jobs", 64, next_plan("jobs", 64, None, older), workers)
     assert {plan.owner(slot_of(name.encode(), 64)) for name in jobs} == {"w0"}
-    assert next_plan("jobs", 64, plan, workers) is next_plan("jobs", 64, plan, silent) is plan
+    assert next_plan("jobs", 64, plan, workers) is plan

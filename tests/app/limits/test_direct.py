@@ -132,9 +132,8 @@ async def test_permit_comes_back_if_the_answer_is_lost(monkeypatch):
         await until(jobs.counts, (0, 0))
 
 
-@pytest.mark.parametrize("knows_direct_holders", [True, False], ids=["this release", "like Quorate 0.9"])
 @in_event_loop
-async def test_next_server_counts_the_direct_holders_and_frees_the_others(knows_direct_holders, monkeypatch):
+async def test_next_server_counts_the_direct_holders_and_frees_the_others(monkeypatch):
     jobs = Jobs(concurrency=2)
     monkeypatch.setattr(client.DirectPermits, "release", lambda self, name: None)
     async with jobs.serve() as worker:
@@ -144,8 +143,6 @@ async def test_next_server_counts_the_direct_holders_and_frees_the_others(knows_
         await jobs.start("last", priority=8)
         await until(jobs.counts, (2, 2))
         monkeypatch.setattr(server, "DIRECT_SECONDS", 0.0)
-        if not knows_direct_holders:
-            monkeypatch.setattr(server, "_DIRECT_PRIORITY", None)
         next(iter(worker.engine.limit_clients.servers))._activation.fail()
         await until(lambda: jobs.begun, ["long", "ended", "long urgent"])
         await until(jobs.counts, (2, 1))

@@ -6,7 +6,7 @@ import pytest
 
 import quorate.app as q
 from app.support.apps.limited_app import limited, results, wait_for_go
-from app.support.fault_rig import PATIENCE, Gate, until
+from app.support.fault_rig import PATIENCE, Gate
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.readers import WorkerReader
 from quorate.app.admin.requests import Erase
@@ -113,17 +113,6 @@ async def test_pause_ends_when_no_worker_declares_the_limit(world):
     await world.rig.kill(world.rig.workers[0])
     async with world.deployed(None, None):
         assert await run.result(timeout=10) == "queued"
-
-
-@limited(None, None, workers=1)
-async def test_health_says_what_to_do_when_a_limit_is_rolled_back_to_workers_of_an_earlier_release(world, monkeypatch):
-    monkeypatch.setattr("quorate.app.worker.setup.retired_limits", lambda *_: {})  # they add none after their start
-    async with world.deployed(None, ONE) as other:
-        await world.expect(other.jobs, missing_workers=())
-    assert "restart one worker" in (await world.health())["no_owner"]
-    monkeypatch.undo()
-    async with world.deployed(None, None):
-        await until(world.health, {})
 
 
 @limited(None, ONE)

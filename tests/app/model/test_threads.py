@@ -232,8 +232,9 @@ def test_threads_and_their_connections_are_bounded_and_end_when_idle(
     assert max(counts) == 6
 
 
-@pytest.mark.usefixtures("without_queues")  # these tasks wait for threads as the steps of workflows do
-def test_components_take_turns_and_the_wait_is_no_part_of_a_timeout() -> None:
+def test_components_take_turns_and_the_wait_is_no_part_of_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Without queues, as on a store without indexes, tasks wait for threads as the steps of workflows do.
+    monkeypatch.setattr("quorate.app.worker.runs.WorkerRuns._open_queues", lambda *_: None)
     app, order, may_end = q.App("turns"), [], threading.Event()
 
     @app.task(slots=1)

@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import subprocess
 
 import pytest
 
 import quorate.aio
 import quorate.app as q
 from app.support.apps.pool_app import Cart, Model, app, images
-from app.support.fault_rig import PATIENCE, until
+from app.support.fault_rig import until
 from app.support.paths import APPS
 from cli.running import Command
 from quorate import ConfigError, Unreachable
-
-OLD_PYTHON = os.environ.get("QUORATE_825CC110_PYTHON")
 
 
 async def wait_for_owners(running, **expected):
@@ -80,25 +76,3 @@ def test_command_passes_the_flag_to_each_worker(url):
     options = "--workers=2", "--name=g", "--label=gpu", "--dedicated"
     with Command("app", "run", "pool_app:app", f"--url={url}", *options, cwd=APPS):
         asyncio.run(main())
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(not OLD_PYTHON, reason="QUORATE_825CC110_PYTHON is not set")
-def test_planner_of_an_earlier_release_leaves_a_dedicated_worker_out(url):
-    async def main(old):
-        async with app.connect(url) as caller:
-            others = dict.fromkeys(("Cart", "Billing", "Cache", "Metrics", "jobs", "images"), frozenset(["old"]))
-            await wait_for_owners(caller, **others)
-            plans = dict(caller.watcher.table.plan_revisions)
-            async with app.run(url, name="g", labels=["gpu"], dedicated=True, ttl=PATIENCE):
-                await wait_for_owners(caller, Model={"g"}, **others)
-                assert plans.items() <= caller.watcher.table.plan_revisions.items()
-                old.terminate()
-                await wait_for_owners(caller, Model={"g"}, jobs={"g"}, images={"g"})
-
-    command = [OLD_PYTHON, "-E", "-m", "quorate", "app", "run", "pool_app:app", f"--url={url}", "--name=old"]
-    with subprocess.Popen(command, cwd=APPS) as old:
-        try:
-            asyncio.run(main(old))
-        finally:
-            old.kill()

@@ -17,7 +17,6 @@ from app.support.fault_rig import PATIENCE, until
 from quorate import ConfigError, InvalidArgument, LimitExceeded
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.status import read_health
-from quorate.app.placement import membership
 from quorate.app.schedules import component
 
 MINUTE = q.Every(60)
@@ -340,18 +339,14 @@ async def test_bad_input_is_refused_and_stores_nothing(world, schedules):
     assert [one async for one in schedules.list()] == []
 
 
-def test_declaring_schedules_finalizes_the_app_and_must_precede_its_start(monkeypatch):
-    monkeypatch.setattr(membership, "NEW_APP_FORMAT", 3)
-
+def test_declaring_schedules_must_precede_the_start_of_the_app():
     async def main():
         plain, world = q.App("scheduled"), World()
         plain.singleton(type("Billing", (Billing,), {}))
-        async with quorate.aio.local() as client, plain.run(client) as running:
-            assert not running.watcher.table.is_finalized
+        async with quorate.aio.local() as client, plain.run(client):
             with pytest.raises(ConfigError, match="is running without schedules"):
                 plain.schedules()
             async with world.app.run(client):
-                await until(lambda: running.watcher.table.is_finalized)
                 assert world.app.schedules() is world.schedules
 
     class Billing(q.Component[None]):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -14,7 +13,6 @@ from app.support.fault_rig import PATIENCE, Counter, rigged, time_out, until
 from quorate import ConnectionLost, Rejected
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.requests import Write
-from quorate.app.core._core import OVERHEAD_BYTES
 from quorate.app.core.records.head import decode_head
 from quorate.app.core.records.wire import Call
 from quorate.app.state.store import Address
@@ -129,19 +127,6 @@ async def test_hot_key_keeps_one_result_for_each_caller_that_makes_one_call_at_a
         callers = [await stack.enter_async_context(rig.app.connect(rig.client)) for _ in range(8)]
         await asyncio.gather(*map(keep_adding, callers))
     assert max(len(decode_head(commit.head).results) for commit in rig.store.commits) == 8
-
-
-@rigged
-async def test_large_value_beside_small_results_does_not_shut_out_older_workers(rig):
-    Scanner = declare_scanner(rig)
-    await rig.start()
-    scanner = Scanner.at("a", timeout=PATIENCE)
-    await scanner.store(1)
-    storage = rig.worker.host.storage
-    require = AsyncMock()
-    storage.formats.require = require
-    await scanner.store_plainly(storage.store.value_max - OVERHEAD_BYTES - 10)
-    require.assert_not_awaited()
 
 
 @rigged

@@ -26,7 +26,7 @@ UNTOLD = (actions.ScheduleTick, actions.AskForTurn, actions.LoadReplay, actions.
 class Story:
     """Its ``lines`` have each event that decides something, with the phase after it, the commit and the actions."""
 
-    format = 6
+    keeps_attempts = False
     is_stopping = replays_always = False
     app_version = ""
 
@@ -43,7 +43,7 @@ class Story:
 
     def new_holder(self):
         self.ids += 1
-        return ("process", self.ids) if self.format >= 7 else None
+        return ("process", self.ids) if self.keeps_attempts else None
 
     def new_replay(self, program, id, record):
         return Replay(program, id, record, offline_runtime(program.extensions), {})

@@ -102,7 +102,8 @@ class ManualRun:
         self.end(next(step for step in self.replay.waits.values() if step.kind == "signal"), value)
 
     def cancel(self, cancels_tasks=True):
-        self.deliver("cancel", self.replay.cancel_entry(self.now, cancels_tasks=cancels_tasks))
+        old_cancel = JournalEntry("cancel", "cancel", self.now)
+        self.deliver("cancel", self.replay.cancel_entry(self.now) if cancels_tasks else old_cancel)
 
     def finish_all(self):
         """Give the open steps their outcomes until there are none, and return the names of those that have run."""

@@ -41,8 +41,8 @@ CHANGING_COMMANDS = {
 REVEALING_COMMANDS = ["app export", "app runs journal", "get", "range", "snapshot save", "watch"]
 """These exist to copy what is stored, and the manual says so."""
 OTHER_COMMANDS = [
-    "app adopt", "app cordon", "app drain", "app finalize", "app import", "app migrate", "app move",
-    "app release-receipts", "app remove", "app replace-certificate", "app run", "app schema",
+    "app adopt", "app cordon", "app drain", "app import", "app migrate", "app move",
+    "app remove", "app replace-certificate", "app run", "app schema",
     "bench", "check", "console", "delete", "elect",
     "limits", "lock", "members", "put", "recover", "ring", "secret", "serve", "services", "sim", "snapshot restore",
     "torture", "transfer", "up",

@@ -23,12 +23,10 @@ from quorate import (
     NoQuorum,
     RequestTimeout,
     Unreachable,
-    Unsupported,
 )
 from quorate.api.core import Core
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.status import read_health
-from quorate.app.placement.formats import FormatGuard
 from quorate.app.tasks.intake import enqueuing, headroom, relay, shared_writes, turns
 from quorate.app.tasks.intake.rows import INCOMING, IncomingRow
 from quorate.client.flow import Pause
@@ -321,18 +319,6 @@ def test_enqueue_without_a_url_names_the_variable(value, monkeypatch):
         monkeypatch.setenv("QUORATE_URL", value)
     with pytest.raises(ConfigError, match="without a URL: set QUORATE_URL"):
         Shop().work.enqueue("a")
-
-
-@in_event_loop
-async def test_app_of_an_earlier_release_has_to_be_finalized_first(without_queues):
-    shop = Shop(concurrency=None)
-    async with run_app(shop.app) as rig:
-        with pytest.raises(Unsupported, match="run `quorate app finalize shop`"):
-            await shop.work.aenqueue("early")
-        await FormatGuard("shop", rig.running.client, rig.running.watcher).finalize()
-        await shop.work.aenqueue("late")
-        await rig.settle()
-    assert shop.begun == ["late"]
 
 
 @in_event_loop

@@ -4,7 +4,6 @@ import asyncio
 import collections
 import contextlib
 
-import msgspec
 import pytest
 
 import quorate.aio
@@ -13,7 +12,6 @@ from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, end_session, until
 from app.tasks.test_enqueue import names
 from app.tasks.test_queues import Shop
-from quorate.app import running
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.run_reader import open_runs
 from quorate.app.admin.run_rows import RunFilter
@@ -183,23 +181,6 @@ async def test_cancel_with_a_filter_finds_a_burst_before_it_begins(patient, monk
         async with open_admin(shop.client, shop.app.name) as admin, open_runs(admin) as reader:
             selection = await select_for_cancel(reader, RunFilter("work", stage="waiting"))
         assert len(selection.runs) == len(ids)
-
-
-@in_event_loop
-async def test_cancel_from_quorate_0_9_finds_a_burst_during_an_upgrade(patient, monkeypatch):
-    def describe_worker(*arguments, **named):
-        worker = describe(*arguments, **named)
-        return msgspec.structs.replace(worker, knows_lease_moves=worker.name != "b")
-
-    shop, describe = Shop(), running.describe_worker
-    monkeypatch.setattr(running, "describe_worker", describe_worker)
-    monkeypatch.setattr(WorkerQueues, "hurry", lambda self, task: None)
-    async with serve(shop, 2):
-        await fill_two(shop)
-        await enqueue(shop.work, *names(5))
-        async with open_admin(shop.client, shop.app.name) as admin, open_runs(admin) as reader:
-            selection = await select_for_cancel(reader, RunFilter("work", stage="waiting"))
-        assert len(selection.runs) == 5
 
 
 @in_event_loop

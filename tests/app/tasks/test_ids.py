@@ -15,8 +15,7 @@ from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
 from quorate import ConfigError, InvalidArgument, NoQuorum
 from quorate.app.calling import arrival, caller
-from quorate.app.core import rules
-from quorate.app.placement import membership
+from quorate.app.delivery.relay import Relay
 from quorate.app.sync import SyncRunning
 from quorate.app.tasks.intake import pending, relay
 from quorate.app.tasks.intake.relay import IncomingTasks
@@ -113,11 +112,11 @@ class Office:
 
 
 @pytest.mark.portable
-@pytest.mark.parametrize("is_finalized", [True, False])
+@pytest.mark.parametrize("becomes_message", [False, True])
 @in_event_loop
-async def test_each_request_from_each_kind_of_code_waits_for_its_row(is_finalized, gate, monkeypatch):
-    if not is_finalized:
-        monkeypatch.setattr(membership, "NEW_APP_FORMAT", rules.QUEUES.first_format)
+async def test_each_request_from_each_kind_of_code_waits_for_its_row(becomes_message, gate, monkeypatch):
+    if becomes_message:
+        monkeypatch.setattr(Relay, "_find_direct_starts", lambda self, rows: ([], list(rows)))
     office = Office()
     async with office.run(workers=2):
         for name, ask in office.askers.items():
@@ -131,7 +130,7 @@ async def test_each_request_from_each_kind_of_code_waits_for_its_row(is_finalize
 @pytest.mark.portable
 @in_event_loop
 async def test_start_that_is_a_message_of_the_relay_is_awaited_only_by_its_own_id(monkeypatch):
-    monkeypatch.setattr(membership, "NEW_APP_FORMAT", rules.QUEUES.first_format)
+    monkeypatch.setattr(Relay, "_find_direct_starts", lambda self, rows: ([], list(rows)))
     office, gate = Office(), Gate(monkeypatch, "message")
     async with office.run() as rig:
         id = await office.job.aenqueue()

@@ -6,19 +6,15 @@ import contextlib
 import threading
 import types
 
-import msgspec
 import pytest
 
 import quorate.aio
 import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, Link, until
-from quorate import ConfigError, InvalidArgument, Unreachable, Unsupported
-from quorate.app.admin.run_rows import describe_status
+from quorate import ConfigError, InvalidArgument, Unreachable
 from quorate.app.core.records.slots import Offer, TaskOffer
 from quorate.app.model.context import current
-from quorate.app.placement.formats import FormatGuard
-from quorate.app.placement.table import WORKERS, Worker
 from quorate.app.tasks.dispatch import execution, link, messenger
 from quorate.app.tasks.dispatch.roster import Roster
 from quorate.app.tasks.intake import headroom
@@ -286,28 +282,11 @@ async def test_task_waits_for_a_worker_with_its_labels():
 
 
 @in_event_loop
-async def test_task_needs_a_worker_with_its_labels_until_the_app_is_finalized(without_queues):
+async def test_worker_without_the_labels_only_stores_a_task():
     shop = Shop(None, where=["gpu"])
-    async with quorate.aio.local() as client, shop.app.run(client) as web:
-        with pytest.raises(Unreachable, match="needs a worker with the labels gpu"):
-            await shop.work.at(timeout=0.05).start("early")
-        assert not web.watcher.table.workers[web.name].offers["work"].is_standby  # Quorate 0.5 would plan with that
-        await FormatGuard("shop", web.client, web.watcher).finalize()
+    async with quorate.aio.local() as client, shop.app.run(client):
         [run] = await shop.start("one")
         assert (await stage_of(run), shop.begun) == (("running", "waiting"), [])
-
-
-@in_event_loop
-async def test_worker_without_the_labels_executes_nothing_while_an_older_worker_runs():
-    shop = Shop(where=["gpu"])
-    async with quorate.aio.local() as client, shop.app.run(client) as web:
-        await shop.start("one")
-        # Such a worker can join a finalized app if it shares no component with the others.
-        await web.client.put(WORKERS + "old", msgspec.json.encode(Worker("old", "unix:/none", "node", format=5)))
-        await until(lambda: web.engine.format, 5)
-        [run] = await shop.start("two")
-        assert (await stage_of(run), shop.begun) == (("running", "waiting"), [])
-        await web.client.delete(WORKERS + "old")
 
 
 @pytest.mark.parametrize(("functions", "concurrency"), [(12, 3), (1, 40)])
@@ -356,45 +335,6 @@ async def test_task_cannot_wait_for_its_own_declared_queue():
         with pytest.raises(q.StepFailed, match=r"1 attempt: ConfigError: the task outer waits for work.*a workflow"):
             await outer.execute()
         assert shop.begun == []
-
-
-@in_event_loop
-async def test_tasks_that_wait_are_dispatched_once_the_app_is_finalized(without_queues):
-    shop = Shop(None, limit={"concurrency": 1})
-    async with run_app(shop.app) as rig:
-        runs = [*await shop.start("long", "a", "b"), *await shop.start("c", after=5)]
-        assert {(await run.status()).stage for run in runs} == {None}
-        with pytest.raises(Unsupported, match="quorate app finalize shop"):
-            await shop.work.queue.pause()
-        await until(lambda: shop.begun, ["long"])
-        await FormatGuard("shop", rig.running.client, rig.running.watcher).finalize()
-        await shop.work.queue.pause()
-        shop.release.set()
-        await rig.clock.advance(5)
-        assert [(await run.status()).stage for run in runs[1:]] == ["waiting"] * 3
-        await shop.work.queue.resume()
-        assert await results(runs) == sorted(shop.begun, key=[run.id for run in runs].index)
-
-
-@in_event_loop
-async def test_task_that_waits_for_a_thread_joins_its_queue_once_the_app_is_finalized(without_queues):
-    app, begun, release = q.App("shop"), [], threading.Event()
-
-    @app.task(slots=1)
-    def work(name: str) -> bool:
-        begun.append(name)
-        return release.wait(PATIENCE)
-
-    async with quorate.aio.local() as client, app.run(client, threads=1) as running:
-        runs = [await work.at(timeout=PATIENCE).start(name) for name in "ab"]
-        await until(lambda: begun, ["a"])
-        await FormatGuard("shop", running.client, running.watcher).finalize()
-        await work.queue.pause()
-        release.set()
-        await until(lambda: stage_of(runs[1]), ("running", "waiting"))
-        assert describe_status(await runs[1].status()).startswith("waiting; its queue default is paused")
-        await work.queue.resume()
-        assert (await results(runs), begun) == ([True, True], ["a", "b"])
 
 
 @in_event_loop

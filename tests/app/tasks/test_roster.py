@@ -9,10 +9,10 @@ from quorate.app.tasks.dispatch.roster import Roster
 QUEUES = [f"queue{number}" for number in range(30)]
 
 
-def new_roster(names, *, marked="", older=""):
+def new_roster(names, *, marked=""):
     table, offers = Table(), {"work": Offer(task=TaskOffer("jobs"))}
     for session, name in enumerate(names, 1):
-        worker = Worker(name, "", "", offers=offers, heeds_stalls=name not in older)
+        worker = Worker(name, "", "", offers=offers)
         table.put(f"{WORKERS}{name}".encode(), msgspec.json.encode(worker), session, session, session)
     for name in marked:
         table.put(f"{STALL_MARKS}{name}".encode(), b"author", 9, 9, 9)
@@ -32,11 +32,6 @@ def test_last_worker_dispatches_in_spite_of_its_stall_mark():
     assert set(dispatchers("a", marked="a")) == {"a"}
 
 
-def test_stall_marks_are_ignored_beside_a_worker_that_does_not_know_them():
-    assert dispatchers("abc", marked="a", older="c") == dispatchers("abc")
-    assert not new_roster("abc", older="c").may_mark("a", "b")
-
-
 def test_only_unmarked_workers_mark_and_only_up_to_half_of_all():
     assert new_roster("ab").may_mark("a", "b")
     assert new_roster("abcd", marked="a").may_mark("b", "c")
@@ -44,7 +39,7 @@ def test_only_unmarked_workers_mark_and_only_up_to_half_of_all():
     assert not new_roster("abc", marked="a").may_mark("b", "c")
 
 
-def test_deputy_is_another_worker_that_knows_its_role_and_has_not_stalled():
+def test_deputy_is_another_worker_that_has_not_stalled():
     assert new_roster("a").deputy_of("a") is None
     for unfit, fit in ("bc", "cb"):
-        assert new_roster("abc", marked=unfit).deputy_of("a") == new_roster("abc", older=unfit).deputy_of("a") == fit
+        assert new_roster("abc", marked=unfit).deputy_of("a") == fit

@@ -12,10 +12,8 @@ from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
 from app.support.stored_rows import database, on_every_store, rows, store
 from app.tasks.test_queues import Shop, results
-from quorate.app.core import rules
 from quorate.app.core.records.head import decode_head
-from quorate.app.placement import membership
-from quorate.app.placement.formats import FormatGuard
+from quorate.app.workflows.journal import stored
 from quorate.app.workflows.journal.commit import RunCommit
 from quorate.app.workflows.journal.records import Journal
 from quorate.app.workflows.operations.control import export_journal
@@ -86,14 +84,14 @@ async def test_outcome_replaces_the_token(padding, place):
 
 
 @in_event_loop
-async def test_token_from_before_finalizing_stays_in_its_row_and_serves_the_next_owner(monkeypatch):
-    monkeypatch.setattr(membership, "NEW_APP_FORMAT", rules.QUEUES.first_format)
+async def test_token_that_an_old_worker_has_stored_stays_in_its_row_and_serves_the_next_owner(monkeypatch):
+    monkeypatch.setattr(stored, "pack_entry", lambda *_: bytes(1 << 20))  # so that no open entry fits into the head
     shop = Shop()
     async with run_app(shop.app, workers=3) as rig:
         run = await shop.start_elsewhere(rig)
         executor = shop.places[run.id]
         assert await places_of_step(executor, run.id) == ["item"]
-        await FormatGuard("shop", executor.client, executor.watcher).finalize()
+        monkeypatch.undo()
         await rig.kill(rig.worker_of(run))
         shop.release.set()
         assert (await results([run]), shop.begun.count(run.id)) == ([run.id], 1)

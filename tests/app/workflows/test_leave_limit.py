@@ -110,13 +110,6 @@ async def test_run_that_is_queued_again_compensates_without_a_permit(world):
     await world.expect(world.jobs, queued_runs=0)
 
 
-@limited(None, ONE)
-async def test_run_keeps_its_permit_until_the_app_is_finalized_again(world, finalized_once):
-    first = await world.start(world.Job, "first", script=leave_and_wait)
-    second = await world.start(world.Job, "second", script=wait_for_go)
-    assert await statuses(world, first, second) == ["running", "queued"]
-
-
 async def hold_the_permit(world):
     holder = await world.start(world.Job, "holder", script=wait_for_go)
     assert await statuses(world, holder) == ["running"]

@@ -279,17 +279,3 @@ def test_error_of_a_transaction_is_confirmed_at_once_or_stored_first():
 class Chain(Shop):
     async def run(self, input: None) -> str:
         return await self.reserve() + await self.ship()
-
-
-@in_loop
-def test_run_that_executes_through_a_finalize_gets_a_holder_before_its_next_step():
-    story = begun(Chain)
-    story.format = 7
-    story.finish("reserve#1")
-    story.assert_reads("""
-        AttemptsEnded: running; commit reserve#1
-        Committed: resuming
-        Turn: running; commit record (running)
-        Committed: running; StartAttempt ship#1
-    """)
-    assert story.record.holder is not None

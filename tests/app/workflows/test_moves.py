@@ -231,21 +231,6 @@ async def test_operator_interrupts_an_attempt_in_the_former_owner(world, action)
     assert world.gates["gate"].cancellations == 1
 
 
-@in_world(workers=2)
-async def test_step_is_repeated_beside_a_worker_that_would_not_wait_for_it(world, monkeypatch):
-    monkeypatch.setattr("quorate.app.workflows.operations.driver.FINISH_SECONDS", 0.0)
-    owner = world.rig.worker_of(world.Flow.at("run"))
-    (other,) = (worker for worker in world.rig.workers if worker is not owner)
-    await other.membership._announce(other.membership._session, format=3)
-    await until(lambda: owner.watcher.table.workers[other.name].format, 3)
-    run = await world.start(lambda self, input: self.do("gate"))
-    await world.gates["gate"].reached()
-    await (await begin_stop(world, run))[1]
-    await until(lambda: (world.gates["gate"].arrivals, world.gates["gate"].cancellations), (2, 1))
-    world.gates["gate"].open()
-    assert await run.result(timeout=PATIENCE) == "GATE"
-
-
 @in_world(workers=1)
 async def test_worker_whose_stop_is_canceled_gives_up_its_runs(world):
     run = await world.start(lambda self, input: self.do("gate"))

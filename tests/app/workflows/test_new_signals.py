@@ -1,15 +1,11 @@
 """A signal that only newer workers declare waits for one of them, whether a run sends it or a message."""
 
-import asyncio
 import contextlib
-import os
-import subprocess
 import time
 
 import pytest
 
 import quorate.app as q
-from app.support.apps import new_signal_app
 from app.support.apps.new_signal_app import build
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
@@ -19,9 +15,6 @@ from quorate.app.model.clock import Clock
 from quorate.app.placement.signals import GRACE_SECONDS
 from quorate.app.stats.problems import read_problems
 from quorate.app.workflows.machine import steps
-
-OLD_PYTHON = os.environ.get("QUORATE_825CC110_PYTHON")
-needs_old_release = pytest.mark.skipif(not OLD_PYTHON, reason="QUORATE_825CC110_PYTHON is not set")
 
 
 @pytest.fixture(autouse=True)
@@ -44,19 +37,6 @@ def worker(code, url, *labels, clock=None):
     running = code.app.run(url, labels=labels, ttl=PATIENCE, store="cluster")
     running.clock = clock or running.clock
     return running
-
-
-@contextlib.asynccontextmanager
-async def worker_of_last_release(url):
-    command = [OLD_PYTHON, "-I", new_signal_app.__file__, url]
-    with subprocess.Popen(command, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-        try:
-            assert await asyncio.to_thread(process.stdout.readline) == "ready\n"
-            yield
-            process.stdin.close()
-            await asyncio.to_thread(process.wait, PATIENCE)
-        finally:
-            process.kill()
 
 
 async def refusals(running):
@@ -83,11 +63,10 @@ async def prevented_attempts(run):
 
 
 @pytest.mark.parametrize("way", ["call", "compensation", "message"])
-@pytest.mark.parametrize("release", ["this", pytest.param("0.4", marks=[pytest.mark.slow, needs_old_release])])
 @in_event_loop
-async def test_signal_waits_until_a_newer_worker_has_its_run(url, release, way):
+async def test_signal_waits_until_a_newer_worker_has_its_run(url, way):
     new = build(has_signal=True)
-    old_worker = worker(build(has_signal=False), url, "children") if release == "this" else worker_of_last_release(url)
+    old_worker = worker(build(has_signal=False), url, "children")
     async with contextlib.AsyncExitStack() as stack:
         async with old_worker:
             sender = await stack.enter_async_context(worker(new, url, "senders"))

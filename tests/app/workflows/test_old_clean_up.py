@@ -8,13 +8,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-import quorate.app as q
-from app.support.apps.scripted_workflow_app import in_world
 from app.support.clean_up_programs import CASES, journal_of, play, script_of
 from app.support.event_loop import in_event_loop
 from app.support.manual_run import ManualRun
 from quorate.app.core.records.runs import Error, JournalEntry
-from quorate.app.placement.formats import FormatGuard
 
 JOURNALS = json.loads(Path(__file__).with_name("clean_up_825cc110.json").read_text())
 
@@ -66,29 +63,3 @@ async def test_old_run_is_stuck_if_a_task_waits_after_its_end():
     with ManualRun(script, waits_for_clean_up=False) as run:
         run.finish("a")
         assert "waits again after run() has ended" in run.replay.fault.reason
-
-
-@in_world(replay=True)
-async def test_old_run_keeps_its_clean_up_until_it_restarts(world, monkeypatch):
-    async def script(self, round):
-        async def item(seconds):
-            try:
-                await self.sleep(100)
-            finally:
-                await self.sleep(seconds)
-                await self.do(f"release {seconds} in round {round}")
-
-        if round == 1:
-            await self.go.wait()
-        with contextlib.suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(q.map(item, [1, 10], window=2), 5)
-        if round == 1:
-            self.restart(2)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(FormatGuard, "format", 4)
-        run = await world.run(script, input=1)
-    await run.signal(world.Flow.go, None)
-    await world.rig.clock.advance(60)
-    assert await world.status_of(run) == "completed"
-    assert world.log == ["release 1 in round 1", "release 1 in round 2", "release 10 in round 2"]

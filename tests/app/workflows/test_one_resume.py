@@ -10,7 +10,6 @@ from app.support.apps.scripted_workflow_app import DAY, Declined, Payment, in_wo
 from app.support.fault_rig import PATIENCE, until
 from app.workflows.test_repair import fail
 from quorate import InvalidArgument
-from quorate.app.placement.formats import FormatGuard
 
 pytestmark = pytest.mark.portable
 
@@ -171,11 +170,10 @@ async def test_repair_is_planned_again_after_a_crash(world, commits, monkeypatch
 
 
 @in_world
-async def test_clean_up_of_many_items_is_repaired_before_the_app_has_the_newest_format(world, monkeypatch):
+async def test_clean_up_of_many_items_is_repaired(world):
     async def script(self, input):
         return await q.map(with_release(self), range(30), window=30)
 
-    monkeypatch.setattr(FormatGuard, "format", 4)
     assert await resume(world, await fail(world, script, work=10_000)) == ["WORK"] * 30
 
 

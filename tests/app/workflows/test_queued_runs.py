@@ -1,33 +1,17 @@
 """A run is queued until its time and until its workflow's limit admits it."""
 
 import asyncio
-import os
-import subprocess
 from datetime import timedelta
 
 import pytest
 
 import quorate.app as q
-from app.support.apps.limited_app import Limited, limited, results, wait_for_go
+from app.support.apps.limited_app import limited, results, wait_for_go
 from app.support.fault_rig import PATIENCE, until
 from quorate import InvalidArgument, RequestTimeout
 
 pytestmark = pytest.mark.portable
 
-OLD_PYTHON = os.environ.get("QUORATE_735118FA_PYTHON")
-OLD_CALLER = """
-import sys
-import quorate.app as q
-
-app = q.App("limited")
-
-@app.workflow(slots=4)
-class Job(q.Workflow[str, str]):
-    async def run(self, input: str) -> str: ...
-
-with app.connect_sync(sys.argv[1]) as running:
-    print(running.call(Job.at("run", timeout=60).status()).status)
-"""
 ONE = {"concurrency": 1}
 
 
@@ -228,18 +212,6 @@ async def test_bad_option_is_refused(world, options):
     with pytest.raises(InvalidArgument, match=f"invalid {next(iter(options))}=") as raised:
         await world.start(world.Flow, "run", **options)
     assert len(str(raised.value)) < 200
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(not OLD_PYTHON, reason="QUORATE_735118FA_PYTHON is not set")
-def test_program_of_the_last_release_reads_a_queued_run(url):
-    async def main():
-        async with (world := Limited(None, ONE)).app.run(url):
-            await world.start(world.Job, "run", after=1000, group="a")
-            command = [OLD_PYTHON, "-I", "-c", OLD_CALLER, url]
-            return await asyncio.to_thread(subprocess.check_output, command, text=True)
-
-    assert asyncio.run(main()).split() == ["running"]
 
 
 @pytest.mark.parametrize("options", [{"deadline": -5}, {"deadline": 0}, {"after": 5, "deadline": 5}], ids=str)

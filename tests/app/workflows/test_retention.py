@@ -3,19 +3,15 @@
 import asyncio
 import functools
 
-import msgspec
 import pytest
 
 import quorate.app as q
 from app.admin.conftest import Shell, database, on_every_store, store
-from app.support.apps.scripted_workflow_app import DAY, Payment, count_rows, in_world, wait_for_payment
+from app.support.apps.scripted_workflow_app import DAY, count_rows, in_world
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, row_keys, until
 from quorate import Indeterminate, Unreachable
-from quorate.app.core.records.head import decode_head
-from quorate.app.core.records.runs import RunRecord, is_erasure
 from quorate.app.health import status
-from quorate.app.placement.formats import FormatGuard
 from quorate.app.workflows.journal import retention
 
 __all__ = ["database", "store"]
@@ -59,48 +55,6 @@ async def test_store_is_empty_again_after_a_commit_of_the_erasure_has_failed(wor
     seen, store = [], world.rig.running.store
     write, store.commit = store.commit, commit
     await world.rig.clock.advance(60)
-    assert [status async for status in world.app.runs(world.Flow)] == []
-    await world.rig.clock.advance(3 * DAY)
-    assert await count_rows(world) == before
-
-
-@pytest.mark.portable
-@in_world
-async def test_runs_from_before_finalizing_keep_version_1_until_they_are_erased(world, not_finalized):
-    async def script(self, input):
-        await asyncio.gather(self.sleep(1), self.sleep(1), self.do("a"))
-        if input is None:
-            self.restart(await self.go.wait())
-        return await wait_for_payment(self, input)
-
-    def versions():
-        heads = {commit.address.key: decode_head(commit.head) for commit in commits if commit.head}
-        return {key: msgspec.msgpack.decode(head.value[0], type=RunRecord).version for key, head in heads.items()}
-
-    worker, commits, before = world.rig.running, [], await count_rows(world)
-    write, worker.store.commit = worker.store.commit, lambda one: commits.append(one) or write(one)
-    world.scripts["ended"], world.failures["b"] = one_step, 3
-    assert await world.Flow.at("ended", timeout=PATIENCE).execute(None) == "A"
-    waiting, failed = await world.run(script, "waiting"), await world.run(lambda self, _: self.do("b"), "failed")
-    await world.rig.clock.advance(60)
-    running = await world.start(lambda self, input: self.do("gate"), "running")
-    await world.gates["gate"].reached()
-    assert not [commit for commit in commits if commit.head and decode_head(commit.head).journal]
-    assert not [row for commit in commits for row in commit.entries if is_erasure(row.name)]
-    assert not [row for commit in commits for row in commit.entries if b"shares_commit" in (row.value or b"")]
-
-    assert await FormatGuard("flows", worker.client, worker.watcher).finalize() == []
-    world.gates["gate"].open()
-    await failed.resume()
-    await waiting.signal(world.Flow.go, "again")
-    await waiting.signal(world.Flow.paid, Payment("p"))
-    new = await world.run(one_step, "new")
-    await world.rig.clock.advance(1)
-    assert [await run.result(timeout=PATIENCE) for run in (running, failed, waiting, new)] == ["GATE", "B", "p", "A"]
-    assert versions() == {b"ended": 1, b"waiting": 1, b"failed": 1, b"running": 1, b"new": 2}
-    assert {commit.address.key for commit in commits if commit.head and decode_head(commit.head).journal} == {b"new"}
-
-    await world.rig.clock.advance(DAY)
     assert [status async for status in world.app.runs(world.Flow)] == []
     await world.rig.clock.advance(3 * DAY)
     assert await count_rows(world) == before

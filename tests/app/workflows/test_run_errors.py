@@ -4,7 +4,7 @@ import pytest
 
 import quorate
 import quorate.app as q
-from app.support.apps.upgraded_app import Vote, app
+from app.support.apps.vote_app import Vote, app
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE
 from quorate.app.core.records.failures import decode_error, encode_error

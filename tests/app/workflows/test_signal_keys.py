@@ -4,11 +4,10 @@ import os
 
 import pytest
 
-from app.support.apps.upgraded_app import Vote, app
+from app.support.apps.vote_app import Vote, app
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE
 from quorate import InvalidArgument
-from quorate.app.placement.formats import FormatGuard
 from quorate.testing import run_app
 
 pytestmark = pytest.mark.portable
@@ -32,15 +31,13 @@ async def test_two_signals_with_one_key_both_arrive_once(workers):
 
 
 @in_event_loop
-async def test_key_from_before_finalizing_still_drops_its_repetition(not_finalized):
-    async with run_app(app, store=os.environ.get("QUORATE_APP_STORE", "cluster")) as rig:
+async def test_key_that_an_old_run_has_stored_without_a_scope_still_drops_its_repetition(monkeypatch):
+    async with run_app(app, store=os.environ.get("QUORATE_APP_STORE", "cluster")):
         run = Vote.at("run", timeout=PATIENCE)
         await run.start(2)
-        await run.signal(Vote.yes, "anna", idempotency_key="a")
-        with pytest.raises(InvalidArgument, match="only after `quorate app finalize votes`"):
-            await run.signal(Vote.no, "cleo", idempotency_key="a")
-
-        assert await FormatGuard("votes", rig.running.client, rig.running.watcher).finalize() == []
+        with monkeypatch.context() as patch:
+            patch.setattr("quorate.app.state.view.fingerprint", lambda caller, scope: caller)
+            await run.signal(Vote.yes, "anna", idempotency_key="a")
         for _ in range(2):
             await run.signal(Vote.no, "cleo", idempotency_key="a")
             await run.signal(Vote.yes, "anna", idempotency_key="a")

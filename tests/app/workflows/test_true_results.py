@@ -6,16 +6,17 @@ import quorate.app as q
 from app.support.apps.scripted_workflow_app import DAY, World
 from app.support.event_loop import in_event_loop
 from quorate import RequestTimeout
-from quorate.app.placement import membership
+from quorate.app.core.records.format import FORMAT
+from quorate.app.workflows.machine import requests
 from quorate.testing import run_app
 
 
-@pytest.mark.parametrize(("format", "last"), [(6, "second"), (5, "first")])
+@pytest.mark.parametrize(("format", "last"), [(FORMAT, "second"), (0, "first")])
 @pytest.mark.parametrize("replays", [False, True])
 @in_event_loop
 async def test_repeated_result_asks_for_the_id_again(format, last, replays, monkeypatch):
-    """A run that Quorate 0.5 may have to replay keeps the steps of that release."""
-    monkeypatch.setattr(membership, "NEW_APP_FORMAT", format)
+    """An old run, whose record names no format, keeps its rule."""
+    monkeypatch.setattr(requests, "FORMAT", format)
     world = World()
 
     async def echo(self, input):

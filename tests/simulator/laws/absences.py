@@ -97,10 +97,10 @@ def _check_beginning(judge, attempt):
 
 def _check_end_with_session(judge, attempt):
     work, law, rule = keeping.permit_of(judge, attempt), "permits", "the holder of a permit ends with its session"
-    if not keeping.may_keep(judge.stage, attempt.process, attempt.until):
+    if not keeping.keeps_attempts(attempt.process):
         work, law, rule = attempt, "alone", "an attempt that is not kept ends with its session"
     if work is not None:
-        seconds = NOTICE_SECONDS if keeping.must_keep(judge.stage, attempt.process, attempt.began) else DROP_SECONDS
+        seconds = NOTICE_SECONDS if keeping.keeps_attempts(attempt.process) else DROP_SECONDS
         due = max(work.session.lost_at, work.began) + seconds
         for since, until in attempt.process.stalls:
             if since <= due:

@@ -242,7 +242,7 @@ class Judge:
             min(session.ended_at, session.lost_at)
             for session in sessions
             if not session.client.process.has_left or session.is_forced
-            if not keeping.must_keep(self.stage, session.client.process, begin) or self.program.steps[step].get("limit")
+            if not keeping.keeps_attempts(session.client.process) or self.program.steps[step].get("limit")
         ]
         session_loss_times += [term.given_away_at for term in self.stage.presence.terms]
         failures = sum(begin <= time <= end for time in (*self.stage.app_database.failures, *session_loss_times))
@@ -251,7 +251,7 @@ class Judge:
     def may_have_lost_result(self, attempt, until):
         """Return whether something has happened before ``until`` that may cost an attempt or its outcome."""
         process = attempt.process
-        if keeping.must_keep(self.stage, process, attempt.began):
+        if keeping.keeps_attempts(process):
             is_discarded = keeping.may_be_discarded(self, attempt, until)
         else:
             is_discarded = self._has_lost_session_or_commit(attempt, until)
@@ -268,7 +268,7 @@ class Judge:
         if not process.has_left or attempt.how_ended == "canceled":
             return False
         left_at = min(process.died_at, stage.presence.terms_of(process)[-1].left_at)
-        if keeping.must_keep(stage, process, attempt.began) and keeping.is_in_outage(stage, process.died_at):
+        if keeping.keeps_attempts(process) and keeping.is_in_outage(stage, process.died_at):
             return not any(one.ready_at < left_at < min(one.stop_began, one.died_at) for one in stage.workers)
         return not stage.had_serving_worker(left_at)
 

@@ -13,22 +13,11 @@ OUTAGE_SECONDS_MIN = 4.0
 """A shorter outage lets no lease run out."""
 SIGN_SECONDS = 2.0
 """How long it may take to notice that a process shows signs of life again."""
-FINALIZE_SECONDS = 3.0
-"""Without faults, all workers know within this time that the app is finalized."""
 
 
-def may_keep(stage, worker, time):
-    """Return whether a worker may keep its attempts if it loses its session at ``time``."""
-    return worker.frozen_seconds > 0 and stage.presence.finalized_at <= time
-
-
-def must_keep(stage, worker, began):
-    """Return whether a worker has to keep an attempt. It need not keep one from before it knew of ``finalize``."""
-    asked_at = stage.presence.finalized_at
-    is_new_app = asked_at <= stage.workers[0].ready_at
-    return may_keep(stage, worker, began) and (
-        is_new_app or began >= stage.first_calm(asked_at, FINALIZE_SECONDS) + FINALIZE_SECONDS
-    )
+def keeps_attempts(worker):
+    """Return whether a worker keeps its attempts if it loses its session."""
+    return worker.frozen_seconds > 0
 
 
 def is_rightful(judge, attempt):
@@ -38,7 +27,7 @@ def is_rightful(judge, attempt):
     """
     if attempt.has_session(attempt.began):
         return True
-    is_kept = must_keep(judge.stage, attempt.process, attempt.began)
+    is_kept = keeps_attempts(attempt.process)
     has_time_limit = "timeout" in judge.program.steps[attempt.step]
     return is_kept and not has_time_limit and not may_be_discarded(judge, attempt, attempt.began)
 
@@ -48,7 +37,7 @@ def may_be_discarded(judge, attempt, until):
     if attempt.has_session(until):
         return False
     return (
-        not must_keep(judge.stage, attempt.process, attempt.began)
+        not keeps_attempts(attempt.process)
         or _has_lost_permit(judge, attempt, until)
         or was_given_away(judge, attempt, until)
     )

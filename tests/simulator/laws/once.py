@@ -68,7 +68,7 @@ def _is_repeat_justified(judge, first, second):
     is_unstorable = first.how_ended in ("return a huge result", "decline with a huge error")
     # emit() waits for a session or a store that is away.
     has_emit_given_up = first.emit_error is not None and not isinstance(first.emit_error, LimitExceeded)
-    has_emit_given_up = has_emit_given_up and keeping.must_keep(judge.stage, first.process, first.began)
+    has_emit_given_up = has_emit_given_up and keeping.keeps_attempts(first.process)
     return (
         (first.how_ended in ENDINGS_THAT_ALLOW_RETRY and not has_emit_given_up)
         or (first.transaction is not None and first.transaction.has_failed)

@@ -28,7 +28,7 @@ def _find_broken_rule(judge, attempt, request):
     if request.error is None:
         return _count_effects(judge, request) not in (None, 1) and "a request of an attempt takes effect once"
     outages = _only_outages(judge.stage, request)
-    if not outages or not keeping.must_keep(judge.stage, attempt.process, attempt.began):
+    if not outages or not keeping.keeps_attempts(attempt.process):
         return None
     time_limit = (attempt.transaction or attempt).began + judge.program.steps[attempt.step].get("timeout", 600)
     if isinstance(request.error, asyncio.CancelledError):

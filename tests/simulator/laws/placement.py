@@ -73,7 +73,7 @@ class Placement:
             sessions = [session for session in worker.connection.sessions if session.is_worker_session]
             for lost, session in itertools.pairwise(sessions):
                 since, lost_at = max(worker.stop_noticed_at, worker.ready_at) + 1, min(lost.ended_at, lost.lost_at)
-                if keeping.may_keep(stage, worker, worker.died_at) and self._may_hold_attempt(worker, lost_at):
+                if keeping.keeps_attempts(worker) and self._may_hold_attempt(worker, lost_at):
                     since += stage.story.stop_seconds  # it needs a session to hand the outcome over
                 if session.opened_at > since:
                     self._report("a stopping worker does not join again", f"{worker.name} has opened a new session")

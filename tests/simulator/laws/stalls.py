@@ -104,7 +104,7 @@ def _check_new_rows(judge, stalled, begin, end):
     stage, story = judge.stage, judge.story
     is_relay = stage.placement.owners_of_slot((RELAYS["relay"], 0), begin, begin) == {stalled.name}
     has_relayed = any(time < begin for time in stage.cluster.row_deletion_times)
-    if not (is_relay and has_relayed) or stage.presence.finalized_at > begin or enqueuing.TURN_KNOB in story.knobs:
+    if not (is_relay and has_relayed) or enqueuing.TURN_KNOB in story.knobs:
         return
     seconds = NOTICE_SECONDS + 2 * queues.hand_out_seconds(story) + story.message_seconds
     for wait in arrival.find_waits(judge):

@@ -221,7 +221,7 @@ def _may_have_killed(judge, attempt, outcome):
     )
     if attempt.has_session(outcome.stored_at) or (process.has_left and not has_lost_session):
         return False
-    is_kept = keeping.must_keep(judge.stage, process, attempt.began) and process.died_at > outcome.stored_at
+    is_kept = keeping.keeps_attempts(process) and process.died_at > outcome.stored_at
     if is_kept and not keeping.was_given_away(judge, attempt, outcome.stored_at):
         return False
     if process.died_at > outcome.stored_at:  # the worker only lost its session, but to other workers it looks dead

@@ -5,7 +5,6 @@ import collections
 
 from quorate.app.admin import operations
 from quorate.app.admin.removal import open_removal
-from quorate.app.placement.formats import FormatGuard
 from quorate.app.tasks.intake.relay import RELAY
 from quorate.errors import InvalidArgument, QuorateError
 from simulator.machines.app_database import COMMIT_FATES, LATE_SECONDS
@@ -163,19 +162,6 @@ class Faults:
     def finish_deployment(self):
         self._deployment_number += 1
         self._replace_next_worker(self._deployment_number, 0.5)
-
-    def finalize(self):
-        """Finalize the app for the newest format, as ``quorate app finalize`` does. Try again after an error."""
-
-        async def finalize():
-            try:
-                await FormatGuard(admin.name, admin.client, admin.watcher).finalize()
-                self._world.note("has finalized the app")
-            except QuorateError:
-                self._world.after(1.0, self.finalize)
-
-        admin = self._stage.admin
-        self._stage.caller.spawn(finalize())
 
     # Processes
 

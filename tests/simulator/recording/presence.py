@@ -13,9 +13,6 @@ import msgspec
 
 from quorate.store.views import EventKind
 
-FINALIZE_ROW = "finalize-7"
-"""Once this row has taken effect, attempts outlast the sessions of their workers."""
-
 
 @dataclasses.dataclass(eq=False)
 class Term:
@@ -43,7 +40,6 @@ class Presence:
         self.terms = []
         self.process_rows = {}
         """The worker of each stored row of a process."""
-        self.finalized_at = math.inf
         self._world, self._workers, self._on_wait = world, workers, on_wait
 
     def terms_of(self, worker):
@@ -61,8 +57,6 @@ class Presence:
             self.process_rows[name] = self._worker_named(msgspec.json.decode(event.value)["worker"])
         elif folder == "processes":
             self._on_process_deleted(self.process_rows.pop(name), writer)
-        elif folder == FINALIZE_ROW:
-            self.finalized_at = min(self.finalized_at, self._world.now)
 
     def _worker_named(self, name):
         return next(worker for worker in self._workers if worker.name == name)

@@ -15,7 +15,6 @@ from simulator.subjects import enqueuing, outbox
 SEEDS = range(2_500_000, 2_500_064)
 """From the first of these seeds on, the stories take the patterns in turn."""
 SECONDS = 12.0
-BEFORE_FINALIZE = {"placement.membership.NEW_APP_FORMAT": 6}
 FIRST, SECOND = QUEUED_TASKS
 
 
@@ -64,8 +63,7 @@ def _backlog(features):
     ]
     events += [Event(features.between(0.1, 0.6), "enqueue", **options) for options in requests]
     fast = {"latency": 0.001, "commit_latency": 0.002, "pass_seconds": 20e-6}
-    knobs = enqueuing.NARROW_RELAY | (BEFORE_FINALIZE if features.happens(0.25) else {})
-    return events, fast | {"message_seconds": 0.5, "knobs": knobs}
+    return events, fast | {"message_seconds": 0.5, "knobs": enqueuing.NARROW_RELAY}
 
 
 def _trickle(features):
@@ -139,15 +137,6 @@ def _faults(features, *, has_outbox=False):
     return events, features.maybe(0.3, message_seconds=[0.1, 1.0])
 
 
-def _finalize(features):
-    """The app is finalized while some rows have become stored messages, and others have not."""
-    has_outbox = features.happens(0.4)
-    events, settings = features.one_of(*_MISHAPS)(features, has_outbox=has_outbox)
-    at = features.between(0.0, 3.0)
-    events += [Event(at, "finalize"), *_draw_rows(features, at, at + 1.0, has_outbox=has_outbox)]
-    return events, settings | {"knobs": BEFORE_FINALIZE}
-
-
 _MISHAPS = (_rows_outlast_runs, _late_copies, _lost_answers, _rivals, _faults)
 _MISHAPS_OF_OUTBOX = [functools.partial(pattern, has_outbox=True) for pattern in _MISHAPS]
-_PATTERNS = (_backlog, _trickle, *_MISHAPS, _finalize, _backlog, _faults, *_MISHAPS_OF_OUTBOX, _finalize)
+_PATTERNS = (_backlog, _trickle, *_MISHAPS, _rivals, _backlog, _faults, *_MISHAPS_OF_OUTBOX, _lost_answers)

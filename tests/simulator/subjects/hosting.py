@@ -112,9 +112,6 @@ def _add_incident(features, story, begin):
         events = [Event(at - 0.5, event.action, **{"cue": cue} | event.options) for event in events]
     for _ in range(features.one_of(0, 1, 1, 2)):
         events += _draw_second_events(features, story, at, seconds)
-    if features.happens(0.1):
-        settings["knobs"] = story.knobs | {"placement.membership.NEW_APP_FORMAT": 6}
-        events += [Event(features.one_of(0.0, at, at + 6), "finalize")] * features.happens(0.6)
     settings["seconds"] = max(story.seconds, at + seconds + 1, *(event.at + 3 for event in events))
     return Story(
         story.workflows, sorted(story.events + events, key=lambda event: event.at), **story.settings | settings

@@ -1,7 +1,7 @@
 """The file of ``quorate app export``: JSON Lines with a header, one line for each row, and a checksum at the end.
 
-That checksum covers only the rows, so the header has one of its own. Quorate 0.2 neither writes nor reads the header's
-checksum. A header without one is validated against the rows instead.
+That checksum covers only the rows, so the header has one of its own. A header without a checksum, as in old files,
+is validated against the rows instead.
 """
 
 from __future__ import annotations
@@ -17,18 +17,19 @@ import msgspec
 import xxhash
 
 from quorate.app.admin.removal import REMOVING
-from quorate.app.core import rules
 from quorate.app.core._core import slot_of
+from quorate.app.core.records.format import unmarked
 from quorate.app.core.records.slots import Declaration
-from quorate.app.placement.table import without_markers
 from quorate.app.state.store import Row
+from quorate.app.stores.binding import OLD_VERSION, StoreRecord
 from quorate.errors import InvalidArgument, Unsupported
 from quorate.limits import SLOTS_MAX
 
 __all__ = ["Archive", "Checksum", "write_archive"]
 
-VERSION: Final = max(rules.ARCHIVE_VERSIONS.values())
-_FORMATS: Final = {version: format for format, version in rules.ARCHIVE_VERSIONS.items()}
+VERSION: Final = 7
+UNCONVERTED_VERSION: Final = 6
+"""The version of the file of an app that this release has not changed yet, so that the last release can import it."""
 PAGE_BYTES: Final = 1 << 19
 """About how many bytes of an archive are read at a time."""
 _KINDS_WITHOUT_KEYS: Final = ("singleton", "daemon per node", "daemon per worker")
@@ -63,6 +64,8 @@ class _Header(_Format, omit_defaults=True):
     components: dict[str, Declaration]
     checksum: str | None = None
     releases_receipts: bool = False
+    """Only old files have this, and only their checksum needs it."""
+    needs_conversion: bool = False
 
 
 class _StrictDeclaration(Declaration, frozen=True, forbid_unknown_fields=True):
@@ -76,7 +79,8 @@ class _StrictHeader(msgspec.Struct):
 def _header_checksum(header: _Header) -> str:
     declarations = sorted((name, value.kind, value.slots) for name, value in header.components.items())
     more = () if header.version == 1 and not header.releases_receipts else (header.version, header.releases_receipts)
-    return xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode((header.app, declarations, *more)))
+    flags = (True,) if header.needs_conversion else ()
+    return xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode((header.app, declarations, *more, *flags)))
 
 
 _line_decoder: Final[msgspec.json.Decoder[Row | dict[str, str]]] = msgspec.json.Decoder(Row | dict[str, str])
@@ -87,13 +91,12 @@ async def write_archive(
     app: str,
     components: dict[str, Declaration],
     pages: AsyncIterator[list[Row]],
-    *,
-    format: int = rules.MARKED_DECLARATIONS.first_format,
-    releases_receipts: bool = False,
+    record: StoreRecord,
 ) -> None:
     """Write a file, compressed if its name ends with ``.gz``."""
     encoder, checksum = msgspec.json.Encoder(), Checksum()
-    header = _Header("quorate-state", rules.ARCHIVE_VERSIONS[format], app, components, None, releases_receipts)
+    version = UNCONVERTED_VERSION if record.version == OLD_VERSION else VERSION
+    header = _Header("quorate-state", version, app, components, needs_conversion=record.needs_conversion)
     header.checksum = _header_checksum(header)
     with gzip.open(path, "wb", compresslevel=3) if path.suffix.lower() == ".gz" else path.open("wb") as file:
         file.write(encoder.encode_lines([header]))
@@ -115,10 +118,8 @@ class Archive:
                 raise Unsupported(f"{path} has version {version}, and this release reads {VERSION}: upgrade Quorate")
             header = msgspec.json.decode(line, type=_Header)
             msgspec.json.decode(line, type=_StrictHeader)
-        components, marked = without_markers(header.components)  # an older release exports a later marker as it is
-        self.components: Final = components
-        self.format: Final = max(_FORMATS[version], marked)
-        self.releases_receipts: Final = header.releases_receipts
+        self.components: Final = {name: unmarked(stored) for name, stored in header.components.items()}
+        self.has_old_data: Final = version < VERSION or header.needs_conversion
         self._is_header_verified = header.checksum is not None
         if header.checksum is None:
             self._check_declarations()

@@ -31,7 +31,7 @@ from quorate.app.tasks.intake.pending import EarlierRows
 from quorate.app.tasks.intake.relay import RELAY
 from quorate.app.tasks.intake.rows import INCOMING, task_of
 from quorate.app.workflows.operations.control import RunControl
-from quorate.errors import NoSuchRun, QuorateError, Unreachable, Unsupported
+from quorate.errors import NoSuchRun, QuorateError, Unreachable
 
 __all__ = ["describe_omissions", "wait_for_arrivals", "wait_for_run_with_id"]
 
@@ -160,13 +160,7 @@ async def _read_last_rows(admin: Admin, relay: str, workflows: Collection[str]) 
     """Return the number of the last row in an outbox table, for each of the workflows that has a row."""
     if not any(relay in worker.offers for worker in admin.table.workers.values()):
         return {}  # the app has dropped this database
-    try:
-        last_rows: dict[str, int] = await _ask_outbox(admin, relay, "last_rows")
-    except Unsupported:
-        raise Unsupported(
-            f"nothing was canceled, because the worker of {relay} cannot tell whether earlier tasks are on their way: "
-            "upgrade it to Quorate 0.6, or pass --no-wait"
-        ) from None
+    last_rows: dict[str, int] = await _ask_outbox(admin, relay, "last_rows")
     return {name: number for name, number in last_rows.items() if name in workflows}
 
 

@@ -16,7 +16,6 @@ import msgspec
 from quorate.aio import Client
 from quorate.app.admin.requests import Change, Request
 from quorate.app.calling.caller import Caller
-from quorate.app.core import rules
 from quorate.app.core._core import Deadlines
 from quorate.app.core.records.failures import decode_error
 from quorate.app.core.records.slots import Declaration
@@ -30,7 +29,7 @@ from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.binding import CLUSTER, StoreRecord, postgres_of
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.peers import Peers
-from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, RequestTimeout, Unreachable, Unsupported
+from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, RequestTimeout, Unreachable
 
 __all__ = ["APPS", "Admin", "NoWorker", "app_names", "listed", "open_admin"]
 
@@ -129,9 +128,8 @@ class Admin:
         return self.table.declarations[component]
 
     def workers(self) -> list[Worker]:
-        """Return the workers that understand requests. Workers that failed to answer come last."""
-        workers = [worker for worker in self.table.workers.values() if rules.OPERATOR_REQUESTS.holds_in(worker.format)]
-        return sorted(workers, key=lambda worker: self._failed_at.get(worker.name, 0.0))
+        """Return the workers. Those that failed to answer come last."""
+        return sorted(self.table.workers.values(), key=lambda worker: self._failed_at.get(worker.name, 0.0))
 
     async def check_may_write(self) -> None:
         """Raise AccessDenied for a read-only grant. Workers do not check grants, so this asks the cluster."""
@@ -191,8 +189,6 @@ class Admin:
         ``checks_stamp=False`` skips the check that the worker uses this cluster and not a copy of it, such as a
         restored dump; see ``transport/stamps.py``.
         """
-        if not rules.OPERATOR_REQUESTS.holds_in(worker.format):
-            raise Unsupported(f"the worker {worker.name} runs Quorate 0.1, which cannot do this: upgrade or drain it")
         call = Call(0, ADMIN, b"", 0, 0, seconds, msgspec.msgpack.encode(request))
         peer = await self._peers_for(worker.encrypted, checks_stamp).connect(worker.name, worker.route, call.seconds)
         answer = await peer.ask(call, time.monotonic() + call.seconds)

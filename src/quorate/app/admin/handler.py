@@ -23,7 +23,6 @@ from quorate.app.core.records.failures import encode_error
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.wire import Call, Reply, SendAnswer
 from quorate.app.delivery.dispatcher import Dispatcher
-from quorate.app.delivery.receipts import release_unnamed
 from quorate.app.health.clocks import ClockComparison, ReadClock
 from quorate.app.health.monitor import HealthMonitor
 from quorate.app.history.eraser import RunEraser
@@ -44,7 +43,6 @@ from quorate.app.tasks.counting.figures import CountQueues, ReportActivity
 from quorate.app.tasks.counting.reporter import WorkerCounts
 from quorate.app.tasks.dispatch.messages import Nudge, Poll
 from quorate.app.tasks.dispatch.worker_queues import WorkerQueues
-from quorate.app.transport.waiting import gather_all
 from quorate.app.workflows.attempts.detached import Collect, DetachedAttempts, Forget, ListKept
 from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, Rejected, Unsupported
 
@@ -127,8 +125,6 @@ class RequestHandler:
                 if self._eraser is None:
                     raise Moved(f"the workers of {address.component} have changed; try again")
                 return await self._eraser.serve(self._owned(address), request, start_by)
-            case requests.Release(address):
-                return await _release(self._owned(address), request)
             case requests.Write(address):
                 owned = self._owned(address)
                 write = functools.partial(self._write, owned, request)
@@ -138,8 +134,8 @@ class RequestHandler:
                 return await self._detached.collect(request, start_by)
             case ListKept(holder):
                 return self._detached.list_kept(holder)
-            case Forget():
-                for token in (request.token, *request.others):
+            case Forget(tokens):
+                for token in tokens:
                     self._detached.forget(token)
                 return None
             case CountQueues() | ReportActivity():
@@ -266,13 +262,6 @@ async def erase_key(host: Host, owned: OwnedSlot, key: bytes, start_by: float, e
         await eraser.wait_until_erasable(owned, key, start_by)
         await refuse_open_run()  # the run may have been resumed meanwhile
     await host.between_instances(owned, key, erase, start_by)
-
-
-async def _release(owned: OwnedSlot, request: requests.Release) -> int:
-    if not owned.state.storage.formats.releases_receipts:
-        raise Moved("this worker has not learned yet that receipts are released; try again")
-    with contextlib.closing(owned.open(request.address.key)) as state:
-        return sum(await gather_all(release_unnamed(state, *receipt) for receipt in request.receipts))
 
 
 async def _check_unchanged(state: KeyState, definition: Definition, request: requests.WriteIf) -> None:

@@ -13,7 +13,6 @@ import msgspec
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.offline import known_programs
 from quorate.app.admin.state import Document
-from quorate.app.core import rules
 from quorate.app.core.names import list_names
 from quorate.app.database.offline import measure_outbox_at
 from quorate.app.health.status import describe_unreachable
@@ -23,7 +22,7 @@ from quorate.app.tasks.counting.cache import QueueCounter
 from quorate.app.tasks.counting.figures import COUNTED, CountQueues, Overview, QueueStatus, Trend, with_pauses
 from quorate.app.tasks.counting.offline import count_without_workers
 from quorate.app.tasks.dispatch.roster import counters_of, pause_name
-from quorate.app.tasks.queue import check_finalized, check_queue_name, store_pause
+from quorate.app.tasks.queue import check_queue_name, store_pause
 from quorate.app.values.json import timestamp
 from quorate.errors import ConfigError, Indeterminate, InvalidArgument, Moved, QuorateError, Unreachable
 
@@ -38,15 +37,12 @@ _counters: Final[weakref.WeakKeyDictionary[Admin, dict[tuple[str, str], QueueCou
 async def read_overview(admin: Admin, request: CountQueues, store: str, database: str = "") -> Overview:
     """Return the figures of the worker that counts. If none answers, count in this process.
 
-    That needs the URLs of ``--store`` and ``--database``. An app without tasks has no queues, and neither has one that
-    is not finalized. Raises Unreachable if neither a worker nor the store answers.
+    That needs the URLs of ``--store`` and ``--database``. An app without tasks has no queues.
+    Raises Unreachable if neither a worker nor the store answers.
     """
     table = admin.table
     if not (counters_of(table) or table.has_incoming or (await known_programs(admin)).tasks_by_queue()):
         return Overview(time.time(), 0.0, [], [])
-    if table.declarations and not rules.QUEUES.holds_in(table.format):
-        note = f"tasks have no queues until all workers are upgraded, and you run `quorate app finalize {admin.name}`"
-        return Overview(time.time(), 0.0, [], [note])
     for worker in counters_of(table)[:WORKERS_ASKED]:
         with contextlib.suppress(Unreachable, Indeterminate, Moved):
             return await admin.ask(worker, request, Overview, admin.timeout)
@@ -137,7 +133,7 @@ def _describe_queue(status: QueueStatus, trend: Trend, unreachable: str | None) 
 async def pause_queue(admin: Admin, queue: str, task: str | None = None) -> None:
     """Let no worker begin a task of a queue, or only no run of one ``task``.
 
-    Raises InvalidArgument for an unknown name, and Unsupported until the app is finalized.
+    Raises InvalidArgument for an unknown name.
     """
     await check_names(admin, queue, task)
     await store_pause(admin.client, admin.watcher, pause_name(queue, task), is_paused=True)
@@ -160,7 +156,6 @@ async def check_names(admin: Admin, queue: str, task: str | None) -> str:
         check_queue_name(queue)
     except ConfigError as error:
         raise InvalidArgument(str(error)) from None
-    check_finalized(admin.table, admin.name, queue)
     programs = await known_programs(admin)
     queues = programs.tasks_by_queue()
     if not (programs.entries or admin.table.workers):

@@ -21,7 +21,7 @@ from quorate.app.admin.connection import Admin, listed
 from quorate.app.admin.requests import Write
 from quorate.app.admin.state import address_of
 from quorate.app.admin.stopped import StoppedApp
-from quorate.app.core import rules
+from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.head import decode_head
 from quorate.app.core.records.slots import Declaration, Offer
 from quorate.app.limits.records import PREFIX
@@ -34,7 +34,6 @@ from quorate.app.placement.table import (
     SECRET,
     Worker,
     component_key,
-    declarations_for_catalog,
     put_declaration,
 )
 from quorate.app.placement.watcher import read_workers
@@ -52,7 +51,7 @@ __all__ = ["Removal", "open_removal"]
 
 JOBS: Final = "jobs"
 REMOVING: Final = " (`quorate app remove` has not finished)"
-"""Appended to a component's kind during its removal. Workers of every version refuse to declare it then."""
+"""Appended to a component's kind during its removal. Workers refuse to declare it then."""
 _COUNTED: Final = {
     "head": "keys",
     "item": "items",
@@ -111,6 +110,8 @@ class Removal:
     async def check_undeclared(self) -> None:
         """Raise Rejected while a worker declares the target, or a former worker can still write the target's state."""
         workers = await read_workers(self._admin.client)
+        if old := [worker.name for worker in workers if worker.format < FORMAT]:
+            raise Rejected(f"cannot remove {self.target} beside workers of an earlier release: stop {listed(old)}")
         names = [worker.name for worker in workers if self._is_declared_by(worker)]
         if names:
             advice = "stop them" if self._component is None else "delete it from the program and restart them"
@@ -124,7 +125,7 @@ class Removal:
             )
 
     def _is_declared_by(self, worker: Worker) -> bool:
-        if self._job is not None and rules.NAMED_JOBS.holds_in(worker.format):
+        if self._job is not None:
             return self._job in worker.offers.get(JOBS, Offer()).jobs
         return self._component is None or self._component in worker.offers
 
@@ -175,16 +176,14 @@ class Removal:
         await self._delete_rows()
         if self._catalog is not None:
             remaining = {other: value for other, value in self._admin.table.declarations.items() if other != name}
-            await self._catalog.declare(
-                self._record.cluster, declarations_for_catalog(remaining, self._admin.table.format)
-            )
+            await self._catalog.declare(self._record.cluster, remaining)
         for prefix in (folder_of(name), f"{PLACES}{name}/"):
             await self._check_fence()
             await self._admin.client.delete_range(prefix=prefix)
         await self._commit(op.delete(SCANS + name), op.delete(PLANS + name), op.delete(component_key(name)))
 
     async def _declare(self, name: str, declaration: Declaration) -> None:
-        write = put_declaration(name, declaration, self._admin.table.marker_formats.get(name, rules.OLDEST_FORMAT))
+        write = put_declaration(name, declaration)
         self._fence = component_key(name), await self._commit(write)
 
     def _conditions(self) -> list[op.Condition]:

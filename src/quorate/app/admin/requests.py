@@ -1,6 +1,6 @@
 """The requests that operators send to a worker. Pure.
 
-A request is the argument of a call to the method ``ADMIN``, which workers of Quorate 0.1 answer with Unsupported.
+A request is the argument of a call to the method ``ADMIN``.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from quorate.app.workflows.attempts.detached import Collect, Forget, ListKept
 
 __all__ = [
     "Change", "Entries", "Erase", "Examine", "Keys", "Load", "Measure", "ParseKey", "ParseSignal", "Read",
-    "Release", "Request", "Scan", "Settle", "Write", "WriteIf", "digest_of",
+    "Request", "Scan", "Settle", "Write", "WriteIf", "digest_of",
 ]  # fmt: skip
 
 
@@ -97,10 +97,7 @@ class Write(msgspec.Struct, tag=True):
 
 
 class WriteIf(Write, kw_only=True):
-    """Write only if the value or the item still has this :func:`digest_of`.
-
-    This is not a field of :class:`Write`, because a worker of Quorate 0.2 would ignore the field and write anyway.
-    """
+    """Write only if the value or the item still has this :func:`digest_of`."""
 
     digest: bytes
 
@@ -113,7 +110,7 @@ def digest_of(value: bytes | msgspec.Raw | None) -> bytes:
 class Settle(msgspec.Struct, tag=True):
     """Retry or drop a message of a sender, whether it waits or was set aside, and ``more`` of the same pair.
 
-    Returns how many were still there. Workers before Quorate 0.3 ignore ``more``, and return a bool.
+    Returns how many were still there.
     """
 
     address: Address
@@ -130,16 +127,8 @@ class Erase(msgspec.Struct, tag=True):
     address: Address
 
 
-class Release(msgspec.Struct, tag=True):
-    """Release receipts of a key that name no sender, and return how many; see ``admin/receipts.py``."""
-
-    address: Address
-    receipts: tuple[tuple[bytes, bytes, Address | None], ...]
-    """For each receipt: its pair, its value, and its sender if the sender still has messages of the pair."""
-
-
 Read: TypeAlias = Load | Scan | Keys | Entries
-Change: TypeAlias = Write | WriteIf | Settle | Erase | EraseRuns | Release
+Change: TypeAlias = Write | WriteIf | Settle | Erase | EraseRuns
 """Only the owner of the key answers these."""
 TaskRequest: TypeAlias = QueueRequest | CountQueues | ReportActivity
 HealthRequest: TypeAlias = Measure | Examine | ReadClock

@@ -137,7 +137,7 @@ class AppRuns:
             return sorted((await self._get_known_programs()).entries.keys() - await self.find_unreadable_workflows())
         if entries := (await self._get_known_programs()).entries:
             return sorted(entries)
-        # Neither an import nor a worker of Quorate 0.5 stores the names.
+        # The names are missing after an import, and in some old apps.
         answers = await read_each(sorted(table.index_rows.keys() & table.declarations.keys()), self._is_workflow)
         return [name for name, is_workflow in answers.items() if is_workflow]
 

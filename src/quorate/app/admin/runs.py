@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -18,7 +17,6 @@ from quorate.app.admin.requests import ParseSignal
 from quorate.app.admin.run_reader import AppRuns
 from quorate.app.admin.run_rows import RunFilter
 from quorate.app.admin.run_search import Selection, select_runs
-from quorate.app.core import rules
 from quorate.app.placement.table import advise_worker
 from quorate.app.values.json import from_json, parse_word
 from quorate.app.workflows.journal.records import WorkflowStatus
@@ -30,7 +28,6 @@ from quorate.errors import (
     NotHappened,
     QuorateError,
     Unreachable,
-    Unsupported,
 )
 
 __all__ = [
@@ -95,16 +92,10 @@ async def read_signal(admin: Admin, workflow: str, name: str, word: bytes) -> ms
     if not name.isidentifier():
         raise InvalidArgument(f"invalid signal {name!r}: expected the name of a q.Signal of the workflow")
     value = parse_word(word)
-    hosts = [
-        worker.name
-        for worker in admin.workers()
-        if workflow in worker.offers and rules.SIGNAL_PARSING.holds_in(worker.format)
-    ]
-    if hosts:
-        with contextlib.suppress(Unsupported):
-            request = ParseSignal(workflow, name, word)
-            return msgspec.Raw(await admin.ask_any(request, bytes, lambda worker: worker.name in hosts))
-    return msgspec.Raw(from_json(value))  # workers of Quorate 0.3 only check that the type can read it
+    if hosts := [worker.name for worker in admin.workers() if workflow in worker.offers]:
+        request = ParseSignal(workflow, name, word)
+        return msgspec.Raw(await admin.ask_any(request, bytes, lambda worker: worker.name in hosts))
+    return msgspec.Raw(from_json(value))  # the worker that receives the signal checks its type
 
 
 async def select_for_cancel(

@@ -254,10 +254,7 @@ class Inspector:
             for (sender, _), pair in itertools.groupby(rows, lambda row: (self._address(row), row.name[:PAIR_BYTES])):
                 first, *more = (row.name for row in pair)
                 late = tuple(overtaken.intersection([first, *more]))
-                settled = await self.admin.change(Settle(sender, first, action, tuple(more), late))
-                for name in more if isinstance(settled, bool) else ():  # an older worker
-                    count += await self.admin.change(Settle(sender, name, action))
-                count += settled
+                count += await self.admin.change(Settle(sender, first, action, tuple(more), late))
         if not count and id != "all":
             raise Rejected(f"there is no message {id!r}: it may have been delivered; see `quorate app messages`")
         return count

@@ -17,6 +17,7 @@ from quorate.app.admin.queues import read_overview
 from quorate.app.admin.requests import Examine, Measure
 from quorate.app.admin.state import Document
 from quorate.app.core.records.routes import NO_ADDRESS
+from quorate.app.door.entrance import describe_conversion
 from quorate.app.health.monitor import RUNNING_MAX
 from quorate.app.health.status import Backlog, QueueLoad, Reason, Report, describe_unreachable, judge
 from quorate.app.placement.history import History
@@ -73,11 +74,12 @@ async def read_status(admin: Admin) -> Document:
         for problem in reported
     ]  # fmt: skip
     failing.sort(key=lambda row: (row["component"], row["subject"], row["action"]))
-    requested = table.requested_format
-    waits_for = table.older_workers(requested) if requested > table.finalized_format else None
+    conversion = None
+    with contextlib.suppress(Unsupported):  # a later release has written the record
+        conversion = await describe_conversion(admin.client) if table.declarations else None
     return {
         "name": admin.name, "workers": workers, "components": components, "failing": failing,
-        "finalized": table.is_finalized, "finalize_waits_for": waits_for, "rolls_back_to": table.rolls_back_to,
+        "conversion": conversion,
         "no_tunnel": max((note.obstacle for note in notes.values()), default="") or None,
     }  # fmt: skip
 
@@ -177,8 +179,6 @@ async def _examine(admin: Admin, seconds: float) -> dict[str, Report | str]:
     async def ask(worker: Worker, for_app: bool) -> Report | str:
         try:
             return await _ask_for_report(admin, worker, Examine(for_app), seconds)
-        except Unsupported:
-            return "this version of Quorate reports no health; upgrade it"
         except RequestTimeout:
             return f"no answer within {seconds:g} s"
         except (QuorateError, msgspec.DecodeError) as error:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import time
 from collections.abc import Mapping
@@ -13,25 +12,24 @@ from msgspec.structs import replace
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.core import rules
 from quorate.app.core.batches import in_batches
+from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.slots import Declaration
+from quorate.app.door.conversion import CONVERTER
 from quorate.app.placement.claims import find_lingering_owner
 from quorate.app.placement.table import (
     COMPONENTS,
     IMPORTED,
     PLANS,
     PROCESSES,
-    RECEIPTS,
-    RELEASED,
     SECRET,
     WORKERS,
     Table,
     component_key,
     put_declaration,
-    put_finalize_requests,
 )
-from quorate.app.stores.binding import RECORD, StoreRecord, postgres_of, read_record, store_of
+from quorate.app.placement.watcher import read_rows_of_live_workers
+from quorate.app.stores.binding import OLD_VERSION, RECORD, StoreRecord, read_record, store_of
 from quorate.app.stores.cluster import ClusterRows
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.errors import Rejected
@@ -46,10 +44,8 @@ class StoppedApp:
         self.name = name
         self.components: dict[str, Declaration] = {}
         self.record = StoreRecord(identity="")
-        self.format = rules.MARKED_DECLARATIONS.first_format
-        """The format written into the declarations. A copy raises it to the source's before :meth:`begin`."""
-        self.releases_receipts = False
-        """A copy inherits this from its source too."""
+        self.gets_old_data = False
+        """Set before :meth:`begin` if the new state may need a conversion."""
         self.postpones_expiry = False
         """Set if the state comes from outside this cluster, which counts as a write of every key."""
         self.client = client.namespace(f".quorate/app/{name}/")
@@ -63,28 +59,19 @@ class StoppedApp:
         await app.check_stopped()
         for row in await app.client.range(prefix=COMPONENTS):
             table.put(row.key, row.value, row.create_revision, row.mod_revision, 0)
-        app.components, app.format = table.declarations, max(table.format, rules.MARKED_DECLARATIONS.first_format)
-        for format, request in rules.FINALIZE.items():
-            # A request to finalize waits only for older workers to leave. A stopped app has none, so it takes effect.
-            if await app.client.get(request) is not None:
-                app.format = max(app.format, format)
-        receipts = await app.client.get(RECEIPTS)
-        app.releases_receipts = receipts is not None and receipts.value == RELEASED
+        app.components = table.declarations
         record, app._revision = await read_record(app.client)
-        app.record = record or (StoreRecord() if app.components else app.record)
+        app.record = record or (StoreRecord(OLD_VERSION) if app.components else app.record)
         return app
 
     async def check_stopped(self) -> None:
         """Raise Rejected if the app has workers."""
-        rows = await self.client.range(prefix=WORKERS)
-        if rows and (service := postgres_of(self.client)) is not None:  # killed ones stay until a client outlasts them
-            outlasted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            service.outlast(row.session for row in rows).attach(None, outlasted)
-            await outlasted
-            rows = await self.client.range(prefix=WORKERS)
+        rows = await read_rows_of_live_workers(self.client)
         workers = [row.key.decode().removeprefix(WORKERS) for row in rows[:10]]
         if not workers and (owner := await find_lingering_owner(self.client)) is not None:
             workers = [owner]
+        if not workers and (converter := await self.client.get(CONVERTER)) is not None:
+            workers = [f"{converter.value.decode()}, which converts its data"]
         if workers:
             raise Rejected(f"the app {self.name} is running: stop its workers first ({', '.join(workers)})")
 
@@ -109,14 +96,16 @@ class StoppedApp:
     async def begin(self, command: str, components: Mapping[str, Declaration], **changes: Any) -> None:
         """Keep workers from starting until :meth:`finish`, and then make changes to the record."""
         before = self.record
-        await self._write_record(replace(before, unfinished=command, generation=before.generation + 1))
-        await self._declare({**components, **self.components})  # workers of Quorate 0.1 read only these
+        needs_conversion = self.gets_old_data or not before.is_converted
+        record = replace(before, version=FORMAT, needs_conversion=needs_conversion)
+        await self._write_record(replace(record, unfinished=command, generation=before.generation + 1))
         try:
             await self.check_stopped()  # see Binding.check()
         except Rejected:
             if before.identity:
                 await self._write_record(before)
             raise
+        await self._declare({**components, **self.components})
         # Delete the rows of all worker processes. Those processes opened an earlier generation of the store and can
         # never rejoin, so no run should wait for their attempts.
         await self._write_all([op.delete(row.key) for row in await self.client.range(prefix=PROCESSES)])
@@ -139,14 +128,10 @@ class StoppedApp:
         await commit_with_reserve(if_missing.then(op.put(SECRET, os.urandom(32))))
         if self.postpones_expiry:
             await self._write(op.put(IMPORTED, str(time.time()).encode()))
-        if rules.FINALIZING.holds_in(self.format):
-            await self._write(*put_finalize_requests(self.format))
-        if self.releases_receipts or rules.FINALIZING.holds_in(self.format):
-            await self._write(op.put(RECEIPTS, RELEASED))
         await self.update(unfinished="", checksum="", **changes)
 
     async def _declare(self, components: Mapping[str, Declaration]) -> None:
-        await self._write_all([put_declaration(name, components[name], self.format) for name in components])
+        await self._write_all([put_declaration(name, components[name]) for name in components])
         self.components = dict(components)
 
     async def _write_record(self, record: StoreRecord) -> None:

@@ -17,12 +17,10 @@ from quorate.app.admin.archive import Archive, Checksum, write_archive
 from quorate.app.admin.connection import listed
 from quorate.app.admin.incoming import dump_incoming, is_incoming, restore_incoming
 from quorate.app.admin.stopped import StoppedApp
-from quorate.app.core import rules
 from quorate.app.core._core import slot_of
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import Declaration
 from quorate.app.placement.copies import check_store_owner, check_store_workers
-from quorate.app.placement.table import declarations_for_catalog, without_markers
 from quorate.app.state.store import BulkStore, Row
 from quorate.app.stores.binding import CLUSTER, StoreRecord
 from quorate.errors import ConfigError, InvalidArgument, Rejected, Unsupported
@@ -104,9 +102,7 @@ class Transfer:
                     incoming_count += len(rows)
                     yield rows
 
-            await write_archive(
-                temporary, app.name, app.components, pages(), format=app.format, releases_receipts=app.releases_receipts
-            )
+            await write_archive(temporary, app.name, app.components, pages(), app.record)
             await self._verify(Archive(temporary), str(expected), {})
             await source.app.check_stopped()
         return expected.rows + incoming_count
@@ -116,7 +112,7 @@ class Transfer:
         if not path.is_file():
             raise InvalidArgument(f"cannot import {path}: expected a regular file, because it is read twice")
         archive = Archive(path)
-        _inherit(target.app, archive)
+        target.app.gets_old_data = archive.has_old_data
         return await self._copy(archive, self._resized(archive.components), target, None)
 
     async def migrate(self, source: Place, target: Place) -> int:
@@ -137,7 +133,7 @@ class Transfer:
                 f"the state is in {target.shown} already: copy it to another store with --to-store, or hand it to the "
                 "new cluster with `quorate app adopt`"
             )
-        _inherit(target.app, app)
+        target.app.gets_old_data = not app.record.is_converted
         return await self._copy(store, self._resized(app.components), target, app)
 
     async def adopt(self, target: Place, *, is_renamed: bool = False) -> None:
@@ -156,8 +152,8 @@ class Transfer:
         await check_store_workers(app.client, catalog)
         cluster = random_id(16)
         app.postpones_expiry = True  # the former cluster may have known of an import
-        components, format = without_markers(registration.components)
-        app.format = max(app.format, format)
+        app.gets_old_data = True  # the database does not say whether its conversion has finished
+        components = registration.components
         await app.begin("adopt", components, identity="")
         await app.redeclare(components)
         await catalog.assign(registration, cluster, is_complete=True)
@@ -178,11 +174,11 @@ class Transfer:
             if not await self._is_copied(target, components, expected):
                 raise Rejected(f"{target.shown} has other state of the app {app.name}: add --replace to delete it")
             if catalog is not None:  # declare again: the earlier transfer may have stopped just before this
-                await catalog.declare(app.record.cluster, declarations_for_catalog(components, app.format))
+                await catalog.declare(app.record.cluster, components)
             return expected.rows + await _copy_incoming(source, origin, app)
 
         registration = None if catalog is None else await catalog.register()
-        if catalog is not None and rules.INDEXES.holds_in(app.format):  # older tables have no place for index rows
+        if catalog is not None:  # older tables have no place for index rows
             await catalog.upgrade()
         await app.begin(
             "import" if origin is None else "migrate",
@@ -211,7 +207,7 @@ class Transfer:
             await app.finish(identity=CLUSTER, shown=target.shown, cluster="", has_partial_copy=False)
         else:
             await app.finish(identity=registration.identity, shown=target.shown, cluster=cluster)
-            await catalog.declare(cluster, declarations_for_catalog(components, app.format))
+            await catalog.declare(cluster, components)
         return expected.rows + incoming_count
 
     async def _check_equal(self, source: Place, target: Place) -> None:
@@ -264,7 +260,7 @@ class Transfer:
             rows = await self._verify(store, app.record.checksum, components)
             await app.redeclare(components)
         if catalog is not None:
-            await catalog.declare(app.record.cluster, declarations_for_catalog(components, app.format))
+            await catalog.declare(app.record.cluster, components)
         await app.finish()
         return rows
 
@@ -316,12 +312,6 @@ async def _copy_incoming(source: BulkStore | Archive, origin: StoppedApp | None,
         return 0
     pages = source.dump() if origin is None else dump_incoming(origin.client)
     return sum([await restore_incoming(target.client, rows) async for rows in pages])
-
-
-def _inherit(target: StoppedApp, source: StoppedApp | Archive) -> None:
-    """Make the copy refuse the same older workers as its source."""
-    target.format = max(target.format, source.format)
-    target.releases_receipts |= source.releases_receipts
 
 
 def _placed(row: Row, components: Components) -> Row:

@@ -21,7 +21,7 @@ from quorate.app.model.context import current
 from quorate.app.model.methods import Method, read
 from quorate.app.model.retry import backoff
 from quorate.app.values.codec import Codec
-from quorate.errors import NoSuchRun, QuorateError, Unsupported
+from quorate.errors import NoSuchRun, QuorateError
 
 __all__ = ["WAIT_FOR_RUN_METHOD", "RunWaitResult", "wait_for_run"]
 
@@ -72,8 +72,6 @@ async def wait_for_run(run: Any, deadline: float, outage_wait: OutageWait | None
         reference = Reference(definition, run.caller, run.key, run.slot, timeout, None)
         try:
             arrival: RunWaitResult = await run.caller.call(reference, method, (seconds, revision), {})
-        except Unsupported:  # the owner runs Quorate 0.6.0 or earlier
-            return False
         except QuorateError as error:
             if not is_transient(error):
                 raise

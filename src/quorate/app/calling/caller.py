@@ -23,7 +23,6 @@ from quorate.app.calling.observed import ObservedCalls
 from quorate.app.calling.outage_wait import OutageWait, begin_outage_wait
 from quorate.app.calling.pacing import START_OF_EXECUTE, Pacer
 from quorate.app.calling.reference import Calls, Reference, add_reference, reference_class
-from quorate.app.core import rules
 from quorate.app.core._core import BaseCaller, Outgoing, StepContext
 from quorate.app.core.durations import CALL_TIMEOUT, DefaultTimeout
 from quorate.app.core.entropy import random_id
@@ -58,7 +57,6 @@ from quorate.errors import (
     QuorateError,
     RequestTimeout,
     Unreachable,
-    Unsupported,
 )
 
 __all__ = ["Caller"]
@@ -327,16 +325,6 @@ class Caller(BaseCaller):
             answer.value if type(answer := future.result()) is Reply else self._error_of(call, answer)
             for call, future in zip(calls, futures, strict=False)
         ]
-
-    def _check_format(self, call: Call, name: str) -> None:
-        worker = self._table.workers.get(name)
-        if (
-            call.idempotency_key
-            and not call.idempotency_key[1]
-            and worker is not None
-            and not rules.IDEMPOTENCY_KEYS.holds_in(worker.format)
-        ):
-            raise Unsupported(f"idempotency_key= and messages need Quorate 0.2 in all workers: upgrade or stop {name}")
 
     async def forward(self, call: Call, method: Method) -> None:
         """Pass a cast that this worker has not started to the next owner of its slot. Raises NotHappened."""

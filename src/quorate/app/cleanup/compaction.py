@@ -40,9 +40,7 @@ async def compact(state: KeyState) -> bool:
     }
     if not (head.value or fields["generations"]):
         fields["written_by"] = 0.0
-        # A new series leaves new receipts, so a key keeps its numbers unless the old receipts can be released.
-        may_forget = head.incarnation or state.slot.storage.formats.releases_receipts
-        if head.sent and not head.unsent and may_forget and not await _has(state, "failed"):
+        if head.sent and not head.unsent and not await _has(state, "failed"):
             fields.update(sent=0, series=0)
         is_needed = fields["results"] or fields.get("sent", head.sent)
         if head.incarnation and not is_needed and not await _hides_rows(state):

@@ -1,8 +1,8 @@
 """Periodically visits the keys of this worker's slots, to erase expired keys and to compact the others.
 
 A row with each key's due time would slow down every write, and the cluster store reads all such rows of a slot whenever
-one is due. A round adds nothing to a write, and also finds what earlier releases have left. A long round records
-its progress, so that the next owner of a slot goes on from there.
+one is due. A round adds nothing to a write. A long round records its progress,
+so that the next owner of a slot goes on from there.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from msgspec.structs import replace
 from quorate.aio import Client
 from quorate.app.cleanup.compaction import compact, may_be_compactable
 from quorate.app.cleanup.progress import Progress, read_progress, write_progress
-from quorate.app.core import rules
 from quorate.app.core._core import Changes, slot_of
 from quorate.app.core.records.head import Head, decode_head
 from quorate.app.core.repeats import Repeats
@@ -36,7 +35,6 @@ from quorate.app.state.scan import scan_keys
 from quorate.app.state.store import Address
 from quorate.app.state.write_time import LATENESS_SECONDS_MAX, lateness
 from quorate.app.transport.waiting import wait_for
-from quorate.errors import QuorateError, Unsupported
 
 __all__ = ["ExpiryScan"]
 
@@ -88,12 +86,11 @@ class ExpiryScan:
         """Whether nothing happens until the time of the next round."""
         return not self._running and self._next_rounds.is_idle
 
-    async def start(self) -> None:
-        """Enable expiry if no older worker runs, and set the times of the first rounds."""
+    def start(self) -> None:
+        """Set the times of the first rounds."""
         for definition in self._definitions:
             seconds = self._first_scan_delay()
             if definition.expire is not None:
-                await self._enable_expiry(definition)
                 seconds = min(lateness(definition.expire), FIRST_EXPIRY_SECONDS)
             self._schedule(definition, seconds)
 
@@ -112,13 +109,6 @@ class ExpiryScan:
     def close(self) -> None:
         """Start no more scans for expired keys."""
         self._next_rounds.close()
-
-    async def _enable_expiry(self, definition: Definition) -> None:
-        try:
-            await self._storage.formats.require("expire=", rules.ERASING)
-        except QuorateError as error:
-            advice = "" if isinstance(error, Unsupported) else "; this is tried again"
-            definition.warn_once(f"the keys of {definition.name} do not expire yet: {error}{advice}", about="expire")
 
     def _schedule(self, definition: Definition, seconds: float) -> None:
         self._next_rounds.add(definition, self._pause_clock.now() + seconds)
@@ -162,8 +152,6 @@ class ExpiryScan:
 
     async def _round(self, definition: Definition) -> None:
         storage, now = self._storage, self._clock.now()
-        if definition.expire is not None:
-            await self._enable_expiry(definition)
         visits = self._visits[definition.name]
         for state in visits.keys() - {owned.state for owned in self._slots(definition)}:
             del visits[state]
@@ -283,8 +271,7 @@ class ExpiryScan:
 
         await state.load()
         if not self._expires_at(owned, state.latest):
-            if self._storage.formats.has_erasing_format:
-                await state.submit(Changes(written_by=self._clock.now()), merge=True).wait()
+            await state.submit(Changes(written_by=self._clock.now()), merge=True).wait()
         elif await self._may_expire(owned, state):
             await self._host.between_instances(owned, state.address.key, erase, time.monotonic() + BUSY_SECONDS_MAX)
 

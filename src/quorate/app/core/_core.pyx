@@ -87,7 +87,6 @@ from quorate.app.core.records.head import EMPTY as EMPTY_HEAD
 from quorate.app.core.records.messages import PAIR_BYTES, pair_name
 from quorate.app.core.records.rows import BUNDLE, SWEEP_ERASED, SWEEP_HEAD, TIMED
 from quorate.app.core.records.runs import BACKLOG, END, INPUT, JOURNAL, NEXT_OWNER, SCHEMA, TIMER, erasure_name
-from quorate.app.core.records.runs import RUNNING as RUNNING_REMINDER
 from quorate.app.core.records.wire import decode_messages, encode_message
 from quorate.app.core.variables import current, current_headers
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Moved, Overloaded, QuorateError, Rejected

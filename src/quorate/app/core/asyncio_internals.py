@@ -11,12 +11,12 @@ from __future__ import annotations
 import asyncio
 import platform
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from operator import attrgetter
 from typing import Any, Final
 
 __all__ = [
-    "arguments_of", "awaited_by", "callbacks_of", "exception_of", "has_pending_cancel",
+    "arguments_of", "awaited_by", "callbacks_of", "coroutines_of", "exception_of", "has_pending_cancel",
     "has_unretrieved_exception", "was_gather_canceled", "wrap_errors_of",
 ]  # fmt: skip
 
@@ -76,5 +76,13 @@ def wrap_errors_of(group: Any, wrap: Callable[[Any], object]) -> None:
 
 
 def was_gather_canceled(gathering: object) -> bool:
-    """Return whether the future of ``gather()`` was canceled. Only journals of Quorate 0.4 need this."""
+    """Return whether the future of ``gather()`` was canceled. Only ``old_rules.py`` needs this."""
     return bool(_require(gathering, "_cancel_requested"))
+
+
+def coroutines_of(task: asyncio.Task[Any]) -> Iterator[Any]:
+    """Yield the coroutines in which a task is suspended, the outermost first."""
+    awaited: Any = task.get_coro()
+    while getattr(awaited, "cr_frame", None) is not None:
+        yield awaited
+        awaited = awaited.cr_await

@@ -281,17 +281,17 @@ class OutboxRelay(Relay):
 
     @read
     async def last_rows(self) -> dict[str, int]:
-        """Return the number of the last row of each component that has any. Added in Quorate 0.6."""
+        """Return the number of the last row of each component that has any."""
         return await self.databases.run(self._name, self._table.confirmed(self._table.last_rows()))
 
     @read
     async def count_rows(self, last_rows: dict[str, int]) -> int:
-        """Return how many rows are left up to these numbers. Added in Quorate 0.6."""
+        """Return how many rows are left up to these numbers."""
         return await self.databases.run(self._name, self._table.confirmed(self._table.count_rows(last_rows)))
 
     @read
     async def has_rows(self, rows: list[RowId]) -> list[bool]:
-        """Return whether each row exists. Called by run owners, which may lack this database. New in Quorate 0.7."""
+        """Return whether each row exists. Called by run owners, which may lack this database."""
         try:
             stored = await self.databases.run(self._name, self._table.find(rows))
         except Exception as error:  # each driver has its own exception classes

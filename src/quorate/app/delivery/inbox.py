@@ -159,8 +159,6 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
         A late copy is a duplicate that the sender's former worker delivers after the receiver has deleted the receipt.
         """
         if self.extra.sender is None:
-            if not key.slot.storage.formats.releases_receipts:
-                return ""
             return "the message does not name its sender, so it may be a late copy; it was not run"
         if await is_in_outbox(key, Address(*self.extra.sender), self.extra.message, self.id.caller):
             return ""

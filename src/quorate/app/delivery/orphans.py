@@ -116,8 +116,8 @@ class OrphanFinder:
 
 
 def _adopter(table: Table, daemon: Definition) -> str:
-    """Return the first worker of a version that adopts slots, which is also the first that orders messages."""
-    return next((worker.name for worker in table.candidates(daemon.name) if worker.orders_messages), "")
+    """Return the worker that adopts the orphaned slots of a daemon: the one that has joined first."""
+    return next((worker.name for worker in table.candidates(daemon.name)), "")
 
 
 def _is_present(table: Table, daemon: Definition, place: str) -> bool:

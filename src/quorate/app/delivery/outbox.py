@@ -20,7 +20,6 @@ from typing import Final, final
 import msgspec
 
 from quorate.app.calling.caller import Caller
-from quorate.app.core import rules
 from quorate.app.core._core import Changes, calls_of_messages
 from quorate.app.core.records.messages import PAIR_BYTES, StoredMessage
 from quorate.app.core.records.slots import Claim, Slot
@@ -156,8 +155,6 @@ class Outbox(WorkKind):
         elif claim is None or worker is None or (isinstance(slot, str) and slot not in (worker.name, worker.node)):
             place = f" on {slot}" if isinstance(slot, str) else ""
             reason = f"no worker hosts {component}{place}: start one, or drop the messages with `quorate app messages`"
-        elif not rules.MESSAGES.holds_in(worker.format):
-            reason = f"messages need Quorate 0.2 in all workers: upgrade or stop {worker.name}"
         elif offer is None or method not in offer.methods:
             reason = f"the worker {worker.name} does not have {component}.{method}(): upgrade or stop it"
         else:
@@ -179,8 +176,8 @@ class Outbox(WorkKind):
         owner = self.find_owner(receiver, messages[0].method)
         if isinstance(owner, Absent):
             return owner
-        sender = (*item.owned.slot_id, item.key) if storage.formats.releases_receipts else None
-        calls = self._prepare(sender, receiver, owner, entries, messages, item.owned.state.since, now)
+        sender = (*item.owned.slot_id, item.key)
+        calls = self._prepare(sender, receiver, entries, messages, item.owned.state.since, now)
         try:
             outcomes = await self.caller.send_once(owner, calls)
         except QuorateError as error:
@@ -208,13 +205,11 @@ class Outbox(WorkKind):
         return verdict
 
     def _prepare(
-        self, sender: tuple[str, Slot, bytes] | None, receiver: Address, owner: Claim, entries: list[Entry],
+        self, sender: tuple[str, Slot, bytes], receiver: Address, entries: list[Entry],
         messages: list[StoredMessage], since: float, now: float,
     ) -> list[Call]:  # fmt: skip
         """Return the calls for the leading messages that can be sent as one batch."""
         definition, lost_at = self.definitions[receiver.component], self._lost_at.get(receiver.component, -math.inf)
-        if not self.table.workers[owner.worker].orders_messages:
-            messages = messages[:1]
         inherited_until = max(math.nextafter(since, -math.inf), lost_at)
         calls = calls_of_messages(entries, messages, definition.methods, receiver.slot, sender, inherited_until, RETRY)
         if definition.extensions.observers:

@@ -21,9 +21,8 @@ from quorate.app.core.records.messages import Receipt, StoredMessage
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Address, Entry
 from quorate.client.keys import prefix_end
-from quorate.errors import Unsupported
 
-__all__ = ["SWEEP_RECEIPT", "is_in_outbox", "release", "release_unnamed", "sweep_of"]
+__all__ = ["SWEEP_RECEIPT", "is_in_outbox", "release", "sweep_of"]
 
 SWEEP_RECEIPT: Final = b"|"
 """The prefix of the name of a receipt's sweep. No map's sweep begins with it."""
@@ -54,17 +53,12 @@ async def is_in_outbox(state: KeyState, sender: Address, name: bytes, id: str) -
 async def release(state: KeyState, pair: bytes) -> float | None:
     """Delete a receipt and its sweep if its sender is done with the pair. Returns when to check again, if at all."""
     storage = state.slot.storage
-    if not storage.formats.releases_receipts:  # the state was adopted from an app that released them
-        try:
-            await storage.formats.release_receipts()
-        except Unsupported:
-            return storage.clock.now() + WAITING_SECONDS
     releasing = state.releasing = state.releasing or set()
     releasing.add(pair)
     try:
         entry = await state.get("received", pair)
         named = None if entry is None else msgspec.msgpack.decode(entry.value or b"", type=Receipt).sender
-        due = None if named is None else await _look_at_sender(state, storage.formats.locate(Address(*named)), pair)
+        due = None if named is None else await _look_at_sender(state, storage.locate(Address(*named)), pair)
         await state.load()
         if due is None and pair not in releasing:
             due = _next_look(state)
@@ -87,30 +81,3 @@ async def _look_at_sender(state: KeyState, sender: Address, pair: bytes) -> floa
     if await storage.read(storage.store.scan(sender, "failed", pair, prefix_end(pair), 1)):
         return storage.clock.now() + WAITING_SECONDS
     return None
-
-
-async def release_unnamed(state: KeyState, pair: bytes, value: bytes, sender: Address | None) -> bool:
-    """Delete a receipt that names no sender, or name the ``sender`` that has messages of the pair, for a later release.
-
-    The caller has read ``value`` first and all outboxes afterwards. Returns False if the receipt has changed since.
-    """
-    releasing = state.releasing = state.releasing or set()
-    if pair in releasing:
-        return False
-    releasing.add(pair)
-    try:
-        entry = await state.get("received", pair)
-        await state.load()
-        if entry is None or entry.value != value or pair not in releasing:
-            return False
-    finally:
-        releasing.discard(pair)
-    changes = Changes(Entry("received", pair, None))
-    if sender is None:
-        state.releases += 1
-    else:
-        receipt = msgspec.msgpack.decode(value, type=Receipt)
-        named = msgspec.structs.replace(receipt, sender=(sender.component, sender.slot, sender.key))
-        changes = Changes(Entry("received", pair, named.encode()), sweep_of(state, pair))
-    await state.submit(changes, merge=True).wait()
-    return True

@@ -26,7 +26,6 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from quorate.app.core import rules
 from quorate.app.core._core import Changes, new_message_id
 from quorate.app.core.entropy import random_bits
 from quorate.app.core.records.messages import StoredMessage, pair_name
@@ -209,11 +208,7 @@ class Relay(Component[None]):
         """
         in_flight = self._in_flight
         is_counted = self._key.latest.unsent == in_flight.totals.total()
-        if (
-            self._suspects_left
-            or not is_counted
-            or not rules.DIRECT_STARTS.holds_in(self._key.slot.storage.formats.format)
-        ):
+        if self._suspects_left or not is_counted:
             self._suspects_left = max(self._suspects_left - len(rows), 0)
             return [], list(rows)
         counts = Counter([(message.component, message.key) for _, message, _ in rows])
@@ -263,11 +258,8 @@ class Relay(Component[None]):
 
         A message that has an ``error`` is set aside. Raises Moved if the state has changed since the rows were read.
         """
-        key, storage, expected = self._key, self._key.slot.storage, self._stored_value
+        key, expected = self._key, self._stored_value
         self._stored_value = None  # if this commit fails, the next round reloads the state
-        if not storage.formats.is_ready_for_messages:
-            await storage.formats.prepare_message()
-            await storage.formats.require("the outbox of a database", rules.MESSAGES)
         while key.latest.is_erasing:  # finish erasing old state, or that would delete the new "failed" entries too
             await key.unbundle()
         if self._activation.state.refusal is not None or not key.is_loaded or key.latest.value != expected:
@@ -297,7 +289,7 @@ class Relay(Component[None]):
         suspected of having crashed the previous worker; see ``poison.py``.
         """
         storage, id, headers = self._key.slot.storage, new_message_id(), row.message.headers
-        if row.start and rules.DIRECT_STARTS.holds_in(storage.formats.format):
+        if row.start:
             id, headers = message_id_of(row.start), {**(headers or {}), ROW_HEADER: row.start.decode("latin-1")}
         return msgspec.structs.replace(row.message, id=id, sent_at=storage.clock.now(), headers=headers)
 

@@ -27,7 +27,7 @@ class RelayState(msgspec.Struct, frozen=True):
         return RelayState(state) if isinstance(state, list) else state
 
     def encode(self) -> bytes:
-        """Return the stored form. Before format 7, only the list ``settled`` is stored."""
+        """Return the stored form. It is only the list ``settled``, unless the relay is sending."""
         return msgspec.msgpack.encode(self if self.is_sending else self.settled)
 
 

@@ -1,6 +1,6 @@
 """The start of a run from a row of ``enqueue`` or of an outbox, as the run's owner sees it.
 
-From format 7 on, a relay sends the start directly, and stores no message. The run itself proves that its row was
+A relay sends the start directly, and stores no message. The run itself proves that its row was
 delivered. Three rules keep a row from starting a second run:
 
 1. The owner starts the run only if it finds no run, and *then* finds the row. Both happen in one turn of the key.

@@ -16,7 +16,6 @@ from typing import Any, Final, final
 
 import msgspec
 
-from quorate.app.core import rules
 from quorate.app.core._core import ANSWER_SECONDS, MESSAGE_SECONDS, Line
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.wire import Call, SendAnswer
@@ -96,9 +95,7 @@ class StepCall(Incoming):
             return await self._answer_repeated_start(state) if is_start else _encode_verdict(ERASED)
         except InvalidArgument:
             return _encode_verdict(DIFFERENT, self.id.difference.encode())
-        creates_run = is_start and not state.key.latest.value
-        formats = state.key.slot.storage.formats
-        self.id.keeps_no_result = creates_run and rules.STARTS_KEEP_NO_RESULT.holds_in(formats.format)
+        self.id.keeps_no_result = is_start and not state.key.latest.value
         return earlier
 
     async def _answer_repeated_start(self, state: StateView) -> msgspec.Raw:

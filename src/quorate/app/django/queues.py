@@ -1,8 +1,8 @@
 """Django's tasks of one queue are the runs of one workflow. They wait, run and are retried as other tasks are.
 
-They differ in two things. The workflow keeps the input and the step of Quorate 0.5, because web processes of that
-release still enqueue tasks. And it has the output ``attempts``, with each attempt's worker and error. The run's record
-implies the first item of that output, so a task that succeeds at once stores no item.
+They differ in two things. The workflow has an input and a step of its own, which stored tasks rely on. And it has the
+output ``attempts``, with each attempt's worker and error. The run's record implies the first item of that output, so a
+task that succeeds at once stores no item.
 """
 
 from __future__ import annotations

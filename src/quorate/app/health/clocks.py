@@ -21,7 +21,7 @@ from quorate.app.core.records.wire import ADMIN, Call, Reply
 from quorate.app.health.status import CLOCK_OFF_SECONDS, describe_clock
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.environment import Environment
-from quorate.errors import QuorateError, Unsupported
+from quorate.errors import QuorateError
 
 __all__ = ["ClockComparison", "ReadClock"]
 
@@ -41,7 +41,7 @@ _log = logging.getLogger("quorate.app")
 
 
 class ReadClock(msgspec.Struct, tag=True):
-    """Asks a worker for its wall-clock time. The fields describe the sender. Quorate 0.6 refuses this request."""
+    """Asks a worker for its wall-clock time. The fields describe the sender."""
 
     worker: str
     now: float
@@ -117,8 +117,6 @@ class ClockComparison:
         try:
             if (offset := await self._measure(name)) != 0.0:
                 offset = await self._measure(name)  # the first request may have waited for a connection
-        except Unsupported:
-            return
         except QuorateError:
             offset = None
         if peer not in self._compare_at:

@@ -237,18 +237,13 @@ class Health(NamedTuple):
 
 
 def _describe_unowned(table: Table, component: str, slots: int) -> str:
-    """Return the text that reports a component's slots without an owner.
-
-    If the component is a limit that no worker can host, the text advises restarting a worker. The reason is that a
-    worker of an earlier release looks for undeclared limits only when it starts.
-    """
+    """Return the text that reports a component's slots without an owner."""
     text = f"{component} has {_count(slots, 'slot')} without an owner"
     if reason := table.explain_no_host(component):
         return f"{text}: {reason}"
     if table.is_undeclared(component) and not component.startswith("limit:"):
         return f"{text}, because {explain_undeclared(component)}"
-    is_orphan = component.startswith("limit:") and table.workers and not table.candidates(component)
-    return f"{text}; restart one worker, which then lets the queued runs of that limit go on" if is_orphan else text
+    return text
 
 
 def judge(

@@ -18,7 +18,6 @@ from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.key import KeyState
 from quorate.app.state.runs import record_of
 from quorate.app.state.store import Entry
-from quorate.app.state.view import StateView
 from quorate.app.transport.waiting import gather_all
 from quorate.app.workflows.journal.retention import Retention, may_have_rows, retentions_of
 from quorate.errors import InvalidArgument, Rejected
@@ -68,7 +67,7 @@ class RunEraser:
             for state in states:
                 await state.load()  # prefetch() only starts the load
             records = {state.address: record_of(state.latest) for state in states}
-            ends = {at: run.ended for at, run in records.items() if run.ended and run.version > 1 and not run.parents}
+            ends = {at: run.ended for at, run in records.items() if run.ended and not run.parents}
             reminders = await self._finders[workflow].find(ends)
             gone_rows = await self._retention.find_deleted_source_rows(workflow, states)
             await gather_all(map(erase, states))
@@ -101,11 +100,7 @@ class RunEraser:
 
         async def erase_with_rows() -> None:
             rows = await self._retention.read_rows(state, other_entries=len(reminders))
-            if not self._has_erasable_run(owned, state, request, gone_rows):
-                return
-            if record_of(state.latest).version == 1:  # the run's timer has to be deleted too
-                await StateView(state, owned.definition).erase()
-            else:
+            if self._has_erasable_run(owned, state, request, gone_rows):
                 await self._retention.submit_erasure(state, changes, rows).wait()
 
         await state.load()
@@ -113,7 +108,7 @@ class RunEraser:
         if not self._has_erasable_run(owned, state, request, gone_rows):
             return
         key, record = state.address.key, record_of(state.latest)
-        if key in owned.activations or record.version == 1 or may_have_rows(state.latest, record):
+        if key in owned.activations or may_have_rows(state.latest, record):
             await self._host.between_instances(owned, key, erase_with_rows, start_by)
         else:
             await self._retention.submit_erasure(state, changes, []).wait()

@@ -18,7 +18,6 @@ from typing import Any, Final, TypeAlias, cast, final
 
 from msgspec.structs import replace
 
-from quorate.app.core import rules
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import SlotId
 from quorate.app.core.repeats import Repeats
@@ -27,7 +26,6 @@ from quorate.app.indexes.client import IndexClient
 from quorate.app.indexes.requests import Prepare, Reindex, Reindexed
 from quorate.app.model.definition import Definition
 from quorate.app.model.retry import backoff
-from quorate.app.placement.formats import FormatGuard
 from quorate.app.runtime.host import Host
 from quorate.app.state.scan import scan_keys
 from quorate.app.state.store import IndexStore
@@ -60,11 +58,10 @@ _log = logging.getLogger("quorate.app")
 class Builders:
     """The builders of one worker, and what they share. A builder is woken only by changes that concern it."""
 
-    def __init__(self, host: Host, binding: Binding, index_client: IndexClient, guard: FormatGuard) -> None:
+    def __init__(self, host: Host, binding: Binding, index_client: IndexClient) -> None:
         self.host: Final = host
         self.binding: Final = binding
         self.index_client: Final = index_client
-        self.guard: Final = guard
         self.turns: Final = asyncio.Semaphore(BUILDS_AT_ONCE)
         self.writes: Final = Batcher[RecordWrite, int](functools.partial(write_each, binding.client))
         self.repeats: Final = Repeats()
@@ -233,7 +230,6 @@ class Builder:
     async def _step(self, builds: Builds) -> Builds:
         """Do the work that precedes the next change of the record, and return the changed record."""
         if (new := self._plan(builds, random_id(8))) != builds:
-            await self._shared.guard.require("q.Index", rules.INDEXES)
             return new
         return await (self._finish(builds) if builds.next is None else self._scan(builds, builds.next))
 

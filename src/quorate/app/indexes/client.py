@@ -10,7 +10,6 @@ import msgspec
 
 from quorate.app.calling.caller import Caller
 from quorate.app.calling.outage_wait import begin_outage_wait
-from quorate.app.core import rules
 from quorate.app.core.entropy import random_fraction
 from quorate.app.core.records.wire import ADMIN, Call, Reply
 from quorate.app.indexes.requests import IndexRequest
@@ -100,9 +99,7 @@ def able_workers(table: Table, request: SearchRequest) -> list[str]:
     if not workers:
         raise Unreachable(f"no worker hosts {component}: start one with `quorate app run MODULE:APP`")
     if isinstance(request, ListKeys):
-        if names := [worker.name for worker in workers if rules.KEY_LISTING.holds_in(worker.format)]:
-            return names
-        raise Unsupported(f"app.keys() needs Quorate 0.3 in a worker of {component}: upgrade one")
+        return [worker.name for worker in workers]
     index, version = request.query.index, request.query.version
     if names := [worker.name for worker in workers if worker.offers[component].indexes.get(index) == version]:
         return names

@@ -17,7 +17,6 @@ from urllib.parse import unquote
 import msgspec
 
 from quorate.aio import Client
-from quorate.app.core import rules
 from quorate.app.core._core import slot_of
 from quorate.app.core.records.head import Head, decode_head
 from quorate.app.indexes.builds import Builds, lacking, read_builds, write_builds
@@ -268,8 +267,6 @@ def describe_progress(table: Table, component: str, index: str, version: int, bu
     build = None if builds is None else builds.select("building").get(index)
     if names := lacking(table, component, index, version):
         return f"its build waits until all workers declare version {version}; upgrade or stop {', '.join(names)}"
-    if names := table.older_workers(rules.INDEXES.first_format):
-        return f"its build needs Quorate 0.3 in all workers of the app; upgrade or stop {', '.join(names)}"
     if reason := table.explain_no_host(component):
         return reason
     if builds is None or build is None:

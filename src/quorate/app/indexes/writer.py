@@ -17,7 +17,6 @@ from quorate.app.indexes.client import IndexClient
 from quorate.app.indexes.queries import QueryServer
 from quorate.app.indexes.requests import Prepare, Reindex, Reindexed
 from quorate.app.model.definition import Definition
-from quorate.app.placement.formats import FormatGuard
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.indexer import Indexer
@@ -36,14 +35,14 @@ RECENT_SECONDS: Final = 600.0
 class IndexWriter:
     """Gives ``storage.indexers`` an entry for each component that declares an index or may have rows of one."""
 
-    def __init__(self, host: Host, binding: Binding, index_client: IndexClient, guard: FormatGuard) -> None:
+    def __init__(self, host: Host, binding: Binding, index_client: IndexClient) -> None:
         self.queries: Final = QueryServer(binding.client, index_client.watcher.table, binding.store, host.definitions)
         self._definitions = definitions = host.definitions
         self._indexers = indexers = host.storage.indexers
         self._binding = binding
         self._host = host
         self._index_client = index_client
-        self._builders = Builders(host, binding, index_client, guard)
+        self._builders = Builders(host, binding, index_client)
         self._calls: dict[str, int] = {}
         self._scans: dict[str, tuple[str, float]] = {}
         """The last scan of each component in which this worker took part, and when."""

@@ -1,7 +1,6 @@
 """The hidden component ``jobs``. Its keys are the names of the jobs, and its state is their records.
 
-An instance has no state of its own, so it can be replaced at any time. Processes of Quorate 0.1 call ``trigger`` and
-``look``.
+An instance has no state of its own, so it can be replaced at any time.
 """
 
 from __future__ import annotations
@@ -12,7 +11,6 @@ import time
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from quorate.app.core import rules
 from quorate.app.core.records.slots import Declaration
 from quorate.app.jobs.record import Record, trigger
 from quorate.app.jobs.runner import Runner
@@ -70,10 +68,6 @@ class Jobs(Component[str]):
         runner, record = await self._load()
         if paused == record.paused:
             return
-        try:
-            await self._activation.state.prepare("pausing a job", rules.PAUSED_JOBS)
-        except QuorateError as error:
-            raise Refused(error) from None
         record.set_paused(paused, self._now())
         await self._store(runner, record)
 

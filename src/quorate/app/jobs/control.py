@@ -8,7 +8,6 @@ import time
 from typing import Any, Final, NoReturn, final
 
 from quorate.app.calling.caller import Caller
-from quorate.app.core import rules
 from quorate.app.core.durations import CALL_TIMEOUT
 from quorate.app.core.records.slots import Offer
 from quorate.app.jobs.component import define_jobs
@@ -17,7 +16,7 @@ from quorate.app.jobs.schedule import Schedule, schedule_of
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.placement.table import Table
-from quorate.errors import CallFailed, Unsupported
+from quorate.errors import Unsupported
 
 __all__ = ["JobControl"]
 
@@ -55,9 +54,6 @@ class JobControl:
 
     async def set_paused(self, job: str, paused: bool) -> None:
         """Pause or resume a job."""
-        older = self._table.older_workers(rules.PAUSED_JOBS.first_format)
-        if older:
-            raise Unsupported(f"pausing a job needs Quorate 0.2 in all workers: upgrade or stop {', '.join(older)}")
         await self._call(job, "set_paused", paused)
 
     async def _call(self, job: str, method: str, *arguments: object) -> Any:
@@ -67,9 +63,7 @@ class JobControl:
         while True:
             try:
                 return await getattr(reference, method)(*arguments)
-            except (CallFailed, Unsupported) as error:
-                if isinstance(error, CallFailed) and error.type != "KeyError":  # the answer of Quorate 0.1
-                    raise
+            except Unsupported as error:
                 if job not in self.schedules():
                     raise Unsupported(f"no running worker has the job {job!r}: start one that declares it") from None
                 if time.monotonic() >= deadline:

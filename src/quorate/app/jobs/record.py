@@ -1,7 +1,7 @@
 """Decides which runs of a job to start. Pure: the time is an argument.
 
-A record contains everything that is stored about one job. :func:`advance` brings it up to date. Workers of Quorate 0.1
-drop the fields that they do not know, so any field with a default may be missing at any time.
+A record contains everything that is stored about one job. :func:`advance` brings it up to date. A stored record may
+lack any field that has a default.
 """
 
 from __future__ import annotations

@@ -149,7 +149,7 @@ class Turns(msgspec.Struct, array_like=True):
     has_rate: bool = False
     """Whether the limit has a rate, so that the worker must report each start at once."""
     grants_directly: bool = False
-    """Whether new runs may ask for free permits; see ``direct.py``. A server of Quorate 0.9 leaves this out."""
+    """Whether new runs may ask for free permits; see ``direct.py``."""
 
 
 class LimitRecord(msgspec.Struct, omit_defaults=True):

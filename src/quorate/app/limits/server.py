@@ -38,7 +38,6 @@ from typing import Final
 
 import msgspec
 
-from quorate.app.core import rules
 from quorate.app.core._core import Batch, Changes, new_message_id
 from quorate.app.core.batches import in_batches
 from quorate.app.core.records.messages import StoredMessage
@@ -90,8 +89,7 @@ DIRECT_SECONDS: Final = 1.0
 QUEUING_SECONDS: Final = 1.0
 """After a run has had to queue, all runs queue for this long, so that none passes its ``enqueue`` message."""
 _DIRECT_PRIORITY: Final = PRIORITY_MAX + 1
-"""Until ``admit`` is sent, a direct holder is stored as a waiter with this priority, and with its own as ``number``. So
-even a server of Quorate 0.9 gives it a permit before any other work, and sends ``admit``."""
+"""Until ``admit`` is sent, a direct holder is stored as a waiter with this priority, and with its own as ``number``."""
 _RUNS_MAP: Final = "runs"
 _RETRY_FOREVER: Final = Retry(attempts=None)
 
@@ -150,7 +148,7 @@ class LimitServer(Component[None]):
         """How many tasks with this limit waited in the backlog without a ticket when they were last counted."""
         while state.key.queue:  # wait for the last writes of an earlier instance
             await state.key.queue[-1].wait()
-        await state.prepare("a limit", rules.LIMIT_RECORDS, is_message=True)
+        await state.prepare()
         self._record = await state.get(LimitRecord, default=LimitRecord(VERSION))
         self._starts = Starts(self._record.starts)
         runs = []

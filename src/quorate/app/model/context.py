@@ -76,8 +76,8 @@ def headers(**values: str) -> Iterator[Mapping[str, str]]:
 def read_only_refusal(context: Context) -> AccessDenied | None:
     """Return the error to raise on an attempt to write if the current request is read-only, and else None.
 
-    Only ``@read`` and ``@stream`` methods obey the ``READ_ONLY`` header. Other code ignores it, because a worker of an
-    older release may have stored the header with a message or a run.
+    Only ``@read`` and ``@stream`` methods obey the ``READ_ONLY`` header. Other code ignores it, because a stored
+    message or run may have the header.
     """
     if (context.is_read or context.is_stream) and READ_ONLY in (current_headers.get() or ()):
         return AccessDenied("this request may only read, because it comes from a link on another site: use POST")

@@ -107,7 +107,7 @@ class State(ABC):
         """Remove the key: its value, maps, reminders, index rows, set-aside messages and the contents of kept results.
 
         Messages that it has sent are still delivered. A later write, also in this call, begins a new key, and the next
-        call gets a new instance. Raises Unsupported while a worker of Quorate 0.2 or older runs.
+        call gets a new instance.
         """
         raise Unsupported(f"{type(self).__name__} cannot erase a key: override erase()")
 

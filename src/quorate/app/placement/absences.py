@@ -19,7 +19,6 @@ from typing import Final, Protocol, final
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.core import rules
 from quorate.app.core.records.processes import LifeSign, WorkerProcess
 from quorate.app.core.records.routes import NO_ADDRESS
 from quorate.app.placement.patience import Evidence, JoinableTime, Verdict, decide
@@ -111,7 +110,7 @@ class Absences:
     def explain(self, id: str) -> str:
         """Return why the attempts of a process are waited for, or an empty string."""
         absence = self._by_process.get(id)
-        if absence is None or not rules.ATTEMPTS_OUTLAST_SESSIONS.holds_in(self._table.format):
+        if absence is None:
             return ""
         process, verdict = absence.process, self._decide(absence)
         if verdict == "frozen":
@@ -184,7 +183,7 @@ class Absences:
                 self._store_failed_at = time.monotonic()  # the absent process cannot rejoin while the store is down
             if self._decide(absence) != "give away":
                 return
-        if absence.sign == "alive" and rules.ATTEMPTS_OUTLAST_SESSIONS.holds_in(self._table.format):
+        if absence.sign == "alive":
             _log.warning(
                 "the worker %s has not come back within %g s, so its tasks and steps are repeated; see frozen_seconds",
                 process.worker, process.frozen_seconds,

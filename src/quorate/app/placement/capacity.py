@@ -1,7 +1,7 @@
 """Checks that an app's claims fit into one session, if the service limits sessions; see `backends/ownership.py`.
 
-Any worker may become the last one, so all slots that it may host have to fit. Earlier releases did not check that. An
-app that was declared with too many slots back then keeps running, as long as enough workers share the slots.
+Any worker may become the last one, so all slots that it may host have to fit. An app that already has too many slots
+keeps running, as long as enough workers share the slots.
 
 On ZooKeeper, a worker whose claims do not fit spreads them over extra sessions, called *companions*; see
 `backends/zookeeper/companions.py`.

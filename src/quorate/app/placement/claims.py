@@ -7,7 +7,7 @@ an ``op`` for each would be a third of that work.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, cast
 
 from quorate.aio import Client, Session
@@ -19,15 +19,10 @@ from quorate.errors import QuorateError
 from quorate.store import KeyValue, commands
 
 if TYPE_CHECKING:
-    from quorate.app.placement.table import Worker
     from quorate.backends.client_session import ServiceSession
     from quorate.backends.consul.session import ConsulSession
-    from quorate.backends.etcd.session import EtcdSession
 
-__all__ = [
-    "allow_lease_moves", "create_claims", "delete_claims", "find_lingering_owner", "forget_claims", "read_claims",
-    "replace_claims",
-]  # fmt: skip
+__all__ = ["create_claims", "delete_claims", "find_lingering_owner", "forget_claims", "read_claims", "replace_claims"]
 
 REPLACED_CLAIMS_MAX: Final = {"zookeeper": ZOOKEEPER_GUARDED_ROWS_MAX, "consul": 21}
 """How many claims one transaction replaces. On Consul, each takes three of the 64 operations.
@@ -80,19 +75,6 @@ def forget_claims(client: Client, session: Session, slot_ids: Sequence[SlotId]) 
         executor = cast("ServiceSession", session._client_session).executor
         assert executor is not None, "the session has been opened"
         cast("ConsulSession", executor.transactions.session).forget_keys(_full_keys(client, slot_ids))
-
-
-def allow_lease_moves(client: Client, session: Session, workers: Iterable[Worker]) -> None:
-    """Let a worker's session outlast elections of etcd only while all workers can follow it to another lease.
-
-    A worker of an earlier release takes the lease of a row for its session. It would free the permits of a moved
-    session, and refuse its requests for tasks. So the session ends instead, and its worker joins again.
-    """
-    if client.capabilities.service == "etcd":
-        executor = cast("ServiceSession", session._client_session).executor
-        assert executor is not None, "the session has been opened"
-        is_allowed = all(worker.knows_lease_moves for worker in workers)
-        cast("EtcdSession", executor.transactions.session).allow_moves(is_allowed)
 
 
 async def read_claims(client: Client, slot_ids: Sequence[SlotId]) -> dict[SlotId, KeyValue | None]:

@@ -21,7 +21,7 @@ from quorate.app.placement.table import CERTIFICATES, SECRET, STAMPS, Table
 from quorate.app.stores.binding import Binding, StoreRecord, postgres_of
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.peers import Peers
-from quorate.app.transport.stamps import OtherCopy
+from quorate.app.transport.stamps import OtherCopy, OtherVersion
 from quorate.errors import ConfigError, QuorateError, Unreachable
 
 if TYPE_CHECKING:
@@ -145,6 +145,11 @@ async def _uses_this_cluster(client: Client, catalog: Catalog, worker: ListedWor
         try:
             await peers.connect("", worker.address)
         except Unreachable as error:
+            if isinstance(error, OtherVersion) and error.stamp.startswith(worker.id):  # it may use any cluster
+                raise ConfigError(
+                    f"a worker of another release of Quorate, at {worker.address}, uses the store {catalog.shown}: "
+                    "stop it, or give this cluster its own copy of the database"
+                ) from None
             if not (isinstance(error, OtherCopy) and error.stamp.startswith(worker.id)):
                 return False
         else:

@@ -7,7 +7,7 @@ has run out. A *fenced* component needs no such pause, because it relies on its 
 * The new owner takes the slot in the store before it reads, and the store then refuses the former owner's commits.
 
 The forgotten owner of a run may still be making an attempt. That is allowed only where attempts outlast sessions
-anyway: in format 7, and unless ``frozen_seconds`` is 0. The worker's other rows grant nothing, so they never wait.
+anyway: unless ``frozen_seconds`` is 0. The worker's other rows grant nothing, so they never wait.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, Protocol, cast, final
 
 from quorate.aio import Client, Session
-from quorate.app.core import rules
 from quorate.app.core.records.slots import CLAIMS
 from quorate.app.placement.table import SECRET
 from quorate.app.placement.watcher import TableWatcher
@@ -49,16 +48,8 @@ class FailoverPause:
         self._definitions = definitions
         self._is_postgres: Final = postgres_of(client) is not None
         self._claims_prefix: Final = client._core.prefix + CLAIMS.encode()
-        self._skips_pause = False
-        """Whether fenced components skip the pause. Cached because the client's thread must not read the table."""
-        if self._is_postgres and may_skip:
-            watcher.listen(self._follow_table)
-            self._follow_table()
-
-    def _follow_table(self) -> None:
-        table = self._watcher.table
-        # A new app has no declarations yet, and starts finalized.
-        self._skips_pause = rules.ATTEMPTS_OUTLAST_SESSIONS.holds_in(table.finalized_format) or not table.declarations
+        self._skips_pause: Final = self._is_postgres and may_skip
+        """Whether fenced components skip the pause."""
 
     def applies_to(self, component: str) -> bool:
         """Return whether the claims of a component have to wait during a pause. Any thread may call this."""
@@ -71,16 +62,12 @@ class FailoverPause:
 
     async def wait_to_join(self) -> None:
         """Wait for the end of the pause, unless this worker can serve runs meanwhile."""
-        if not self._is_postgres:
-            return
         has_runs = any(definition.is_workflow for definition in self._definitions.values())
-        while not (has_runs and self._skips_pause):
+        while self._is_postgres and not (has_runs and self._skips_pause):
             await self._client.get(SECRET)  # the client notices a failover only during a request
             if time.monotonic() >= self._watcher.paused_until:
                 return
-            while (
-                not (has_runs and self._skips_pause) and (seconds := self._watcher.paused_until - time.monotonic()) > 0
-            ):
+            while (seconds := self._watcher.paused_until - time.monotonic()) > 0:
                 await self._watcher.change(seconds)
 
     def exempt(self, session: Session) -> None:

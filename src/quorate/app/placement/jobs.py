@@ -1,8 +1,4 @@
-"""Gives the slot of each job to a worker that knows the job, while several versions of an app run. Pure.
-
-Workers of Quorate 0.1 do not announce their jobs, and replace a plan whose members or shares they would not have
-chosen. They do accept one in which slots were exchanged.
-"""
+"""Gives the slot of each job to a worker that knows the job, while several versions of an app run. Pure."""
 
 from __future__ import annotations
 
@@ -19,8 +15,6 @@ __all__ = ["place_jobs", "without_outdated"]
 def without_outdated(component: str, candidates: list[Worker], cordons: Container[str]) -> list[Worker]:
     """Leave out each worker whose jobs are a strict subset of another worker's."""
     known = {worker.name: frozenset(worker.offers[component].jobs) for worker in candidates}
-    if not all(known.values()):
-        return candidates
     versions = {known[worker.name] for worker in candidates if worker.node not in cordons}
     return [worker for worker in candidates if not any(known[worker.name] < version for version in versions)]
 

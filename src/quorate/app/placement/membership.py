@@ -22,14 +22,12 @@ import msgspec
 
 from quorate.aio import Client, Session
 from quorate.api import op
-from quorate.app.core import rules
 from quorate.app.core.batches import guarded_rows_max, in_batches
 from quorate.app.core.records.slots import Claim, Declaration, Offer, SlotId
 from quorate.app.core.records.wire import HandOver, Reply, SendAnswer
 from quorate.app.core.repeats import Repeats
 from quorate.app.placement.capacity import SessionCapacity
 from quorate.app.placement.claims import (
-    allow_lease_moves,
     create_claims,
     delete_claims,
     forget_claims,
@@ -39,17 +37,7 @@ from quorate.app.placement.claims import (
 from quorate.app.placement.failover_pause import FailoverPause
 from quorate.app.placement.own_process import OwnProcess
 from quorate.app.placement.plan import Placer, PlanWrite, encode_plans, has_successor
-from quorate.app.placement.table import (
-    NEW_APP,
-    RECEIPTS,
-    RELEASED,
-    STAMPS,
-    WORKERS,
-    Worker,
-    component_key,
-    put_declaration,
-    put_finalize_requests,
-)
+from quorate.app.placement.table import STAMPS, WORKERS, Table, Worker, component_key, put_declaration
 from quorate.app.placement.take_overs import ReplaceClaims, share_transactions
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.reserve import commit_with_reserve
@@ -59,7 +47,7 @@ from quorate.backends.service import KeyReserved, NoSpace
 from quorate.client.backend import ClientSession
 from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected, SessionLost, Unsupported
 
-__all__ = ["Membership"]
+__all__ = ["Membership", "check_declarations"]
 
 HANDOVER_SECONDS: Final = 5.0
 """How long running calls may take when their slot is handed over."""
@@ -89,8 +77,6 @@ DOUBTFUL_LEASE_SHARE: Final = 1 / 3
 
 With less, its renewals are late, so it suspects an outage that may have ended the sessions of other workers.
 """
-NEW_APP_FORMAT: Final = rules.NEWEST_FORMAT
-"""The storage format that a new app may use from its start. Tests lower it to imitate an earlier release."""
 
 AskToTakeOver: TypeAlias = Callable[[str, HandOver], Awaitable[Sequence[int]]]
 """See :meth:`Caller.hand_over`."""
@@ -153,7 +139,6 @@ class Membership:
         ttl: float,
         hand_over: AskToTakeOver,
         pause: FailoverPause,
-        excludes_older: bool = False,
         check: Callable[[], Awaitable[None]] | None = None,
         on_lost: Callable[[Worker], Worker] = lambda worker: worker,
         work: UnfinishedWork | None = None,
@@ -172,7 +157,6 @@ class Membership:
         self._work = work
         self._process = process
         self._in_contact_since = 0.0
-        self._excludes_older_workers = excludes_older
         self._ask_to_take_over = hand_over
         self._pause = pause
         self._placer: Placer | None = None
@@ -217,21 +201,9 @@ class Membership:
     def _measure_capacity(self) -> SessionCapacity:
         return SessionCapacity(self._client, self._watcher, self.worker, self._declarations)
 
-    def _check_declarations(self) -> None:
-        for name, declaration in self._declarations.items():
-            stored = self._watcher.table.declarations.get(name, declaration)
-            if stored != declaration:
-                advice = "give one of them another name"
-                if stored.kind == declaration.kind:
-                    advice = f"stop the app and run `quorate app migrate APP --slots {name}={declaration.slots}`"
-                raise ConfigError(
-                    f"the component {name} is {_describe(declaration)} here, and {_describe(stored)} for the workers "
-                    f"that ran this app before: declare it the same, or {advice}"
-                )
-
     async def _check_app(self) -> None:
         """Raise ConfigError if a component was removed or the state migrated, perhaps while this worker was paused."""
-        self._check_declarations()
+        check_declarations(self._declarations, self._watcher.table)
         await self._pause.wait_to_join()
         if self._check_before_joining is not None:
             await self._check_before_joining()
@@ -285,15 +257,15 @@ class Membership:
         not declared. If this worker dies before that, the next one stores the rest.
         """
         key, table = WORKERS + worker.name, self._watcher.table
-        other_rows = 4 + len(rules.FINALIZE)  # the worker's own rows, and the rows of a new app
+        other_rows = 4  # the worker's own rows
         room = min(DECLARATIONS_MAX, self._client.capabilities.transaction_operations - other_rows)
         while True:
-            self._check_declarations()
+            check_declarations(self._declarations, self._watcher.table)
             undeclared = [name for name in self._declarations if name not in table.declarations]
             batch, is_last = undeclared[:room], len(undeclared) <= room
             own_rows = {key: msgspec.json.encode(worker), STAMPS + worker.name: BLANK_STAMP} if is_last else {}
             writes = [op.put(row, value, owned=True) for row, value in own_rows.items()]
-            writes += self._put_declarations(batch)
+            writes += [put_declaration(name, self._declarations[name]) for name in batch]
             conditions = list(map(op.missing, [key, *map(component_key, batch)]))
             if self._process is not None and is_last:
                 conditions += self._process.conditions()
@@ -318,23 +290,6 @@ class Membership:
             await self._wait_while_joining(session)
         return True
 
-    def _put_declarations(self, components: list[str]) -> list[op.Operation[Any]]:
-        """Return the writes that declare components. The first ones of an app also decide its format."""
-        table = self._watcher.table
-        writes: list[op.Operation[Any]] = []
-        format = max(table.format, table.finalized_format)
-        if self._excludes_older_workers:
-            format = max(format, rules.EXTERNAL_STORES.first_format)
-        if table.receipts == RELEASED:  # all marked components may have been removed
-            format = max(format, rules.RELEASED_RECEIPTS.first_format)
-        if components and not (table.declarations or table.receipts):
-            writes.append(op.put(RECEIPTS, NEW_APP))
-            common_format = min([NEW_APP_FORMAT, *(other.format for other in table.workers.values())])
-            if requests := put_finalize_requests(common_format):
-                writes += requests
-                format = max(format, common_format)
-        return writes + [put_declaration(name, self._declarations[name], format) for name in components]
-
     async def _wait_while_joining(self, session: Session) -> None:
         if not session.alive:  # the worker's row was deleted with it, perhaps before this worker saw the row
             raise SessionLost("the session was lost while the worker joined")
@@ -353,7 +308,7 @@ class Membership:
         self._declarations.update(declarations)
         for name in [name for name in declarations if name not in self._watcher.table.declarations]:
             if_missing = self._client.transaction().when(op.missing(component_key(name)))
-            await commit_with_reserve(if_missing.then(*self._put_declarations([name])), session=session)
+            await commit_with_reserve(if_missing.then(put_declaration(name, declarations[name])), session=session)
         await self._announce(session, offers={**self.worker.offers, **offers})
 
     async def publish(self, prefix: str, value: bytes | None) -> None:
@@ -437,7 +392,6 @@ class Membership:
         self._replace_in_session = share_transactions(functools.partial(self._replace_claims, session, placer), service)
         while session.alive:
             self._changed.clear()
-            allow_lease_moves(self._client, session, self._watcher.table.workers.values())
             pause_at = time.monotonic() + PLANNING_SECONDS
             for _ in placer.prepare(self._watcher.table):
                 if time.monotonic() >= pause_at:
@@ -453,7 +407,7 @@ class Membership:
                 self._start(self._write_plans(placer, decisions.plans))
             placer.releasing.update(decisions.releases)
             # Keep only ids in a local variable. A reference to a released slot would keep its keys in memory.
-            for slot_ids in in_batches(decisions.releases, placer.hand_over_size(self._watcher.table)):
+            for slot_ids in in_batches(decisions.releases, placer.hand_over_size()):
                 self._start(self._release(session, placer, [host.owned[slot_id] for slot_id in slot_ids]))
             timeout = None if decisions.wake_at is None else max(decisions.wake_at - time.monotonic(), 0.001)
             with contextlib.suppress(asyncio.TimeoutError):
@@ -601,8 +555,7 @@ class Membership:
         claim only if it still has the old epoch, so that does no harm.
         """
         epochs: Sequence[int] = ()
-        row = self._watcher.table.workers.get(worker)
-        if row is not None and row.takes_over:
+        if worker in self._watcher.table.workers:
             message = HandOver(0, tuple((*owned.slot_id, owned.epoch) for owned in slots), self._watcher.table.revision)
             try:
                 epochs = await self._ask_to_take_over(worker, message)
@@ -772,6 +725,20 @@ class Membership:
                 continue
             if slots and has_successor(self._declarations, self._watcher.table, self.worker, component, since):
                 yield len(slots)
+
+
+def check_declarations(declarations: Mapping[str, Declaration], table: Table) -> None:
+    """Raise ConfigError if a worker declares a component differently than the table has it."""
+    for name, declaration in declarations.items():
+        stored = table.declarations.get(name, declaration)
+        if stored != declaration:
+            advice = "give one of them another name"
+            if stored.kind == declaration.kind:
+                advice = f"stop the app and run `quorate app migrate APP --slots {name}={declaration.slots}`"
+            raise ConfigError(
+                f"the component {name} is {_describe(declaration)} here, and {_describe(stored)} for the workers "
+                f"that ran this app before: declare it the same, or {advice}"
+            )
 
 
 def _describe(declaration: Declaration) -> str:

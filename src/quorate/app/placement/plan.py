@@ -21,7 +21,6 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from quorate._cached import cached_property
-from quorate.app.core import rules
 from quorate.app.core.batches import guarded_rows_max, in_batches
 from quorate.app.core.records.slots import Declaration, Slot, SlotId
 from quorate.app.placement.jobs import place_jobs, without_outdated
@@ -296,7 +295,7 @@ class Placer:
                 free += self._place_daemon(component, self.declarations[component], table, me, decisions)
         free += self._free_slots(table, now)
         self._held_before_moves = max(self._held_before_moves, len(self.held))
-        share = min(int(self._held_before_moves * RELEASED_SHARE), self._concurrent_releases_max(table))
+        share = min(int(self._held_before_moves * RELEASED_SHARE), self._concurrent_releases_max())
         room = max(RELEASES_MAX, share) - len(self.releasing)
         movable = self._movable(table, room, decisions, now)
         decisions.releases += itertools.islice(movable, max(room - len(decisions.releases), 0))
@@ -307,17 +306,12 @@ class Placer:
             self._held_before_moves = 0
         return decisions
 
-    def hand_over_size(self, table: Table) -> int:
-        """Return the maximum number of slots in a hand-over.
+    def hand_over_size(self) -> int:
+        """Return the maximum number of slots in a hand-over."""
+        return HAND_OVER_MAX.get(self._service.service) or guarded_rows_max(self._service)
 
-        While workers of Quorate 0.6 or earlier are running, a hand-over has to fit into one transaction.
-        """
-        if self._service.service in HAND_OVER_MAX and not table.older_workers(rules.LARGE_HAND_OVERS.first_format):
-            return HAND_OVER_MAX[self._service.service]
-        return guarded_rows_max(self._service)
-
-    def _concurrent_releases_max(self, table: Table) -> int:
-        return max(self._transactions * guarded_rows_max(self._service), self.hand_over_size(table))
+    def _concurrent_releases_max(self) -> int:
+        return max(self._transactions * guarded_rows_max(self._service), self.hand_over_size())
 
     def prepare(self, table: Table) -> Iterator[None]:
         """Bring the targets up to date with the table, and yield after each component.

@@ -1,8 +1,8 @@
 """Decides whether a refused signal should be sent again later.
 
 During a deployment, a run may be on an old worker whose code does not declare a new signal yet. The signal then waits
-for a newer worker. The sender decides this, so that it also works if the receiver runs Quorate 0.4. That release
-refuses an unknown signal with a plain InvalidArgument, so the sender recognizes a refusal by its text.
+for a newer worker. The receiver refuses an unknown signal with a plain InvalidArgument, so the sender recognizes a
+refusal by its text.
 """
 
 from __future__ import annotations

@@ -15,9 +15,6 @@ Pure: the table is fed with rows and events. All its rows share one prefix, so t
     live/stalls/<worker>                the name of a worker that has found it stalled; owned by that one's session
     live/incoming                       empty; the app has enqueued a task, so workers host the relay of such tasks
     live/certificates/<number>          a certificate for connections between workers, if they are encrypted
-    live/receipts                       whether the receipts of messages are released; see formats.py
-    live/finalize                       empty; the app is finalized, or will be when its older workers have left
-    live/finalize-<format>              empty; the same for a later format
     live/imported                       when the state was last imported, in seconds since 1970
 """
 
@@ -27,30 +24,22 @@ import functools
 import itertools
 import operator
 from collections import Counter, OrderedDict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final, TypeAlias, final
 
 import msgspec
 
 from quorate.api import op
-from quorate.app.core import rules
+from quorate.app.core._core import slot_of
+from quorate.app.core.records.format import marked, unmarked
 from quorate.app.core.records.processes import WorkerProcess
 from quorate.app.core.records.routes import join_route
+from quorate.app.core.records.rows import Address
 from quorate.app.core.records.slots import CLAIMS, Claim, Declaration, Offer, Slot
 from quorate.errors import InvalidArgument
 from quorate.ring import SlotMap
 
 __all__ = ["LIVE", "Candidates", "Table", "Worker", "component_key"]
-
-MARKERS: Final = {
-    format: f", for Quorate {release} and later"
-    for format, release in rules.RELEASES.items()
-    if rules.MARKED_DECLARATIONS.holds_in(format)
-}
-"""For each format, the text that is appended to the ``kind`` in a component's stored declaration.
-
-An older worker then finds that the declaration differs from its own, and refuses to start; see formats.py.
-"""
 
 SECRET: Final = "secret"
 """The row with which the processes of an app authenticate each other. It is not a part of the table."""
@@ -81,17 +70,11 @@ STALL_MARKS: Final = "live/stalls/"
 HAS_INCOMING: Final = "live/incoming"
 CERTIFICATES: Final = "live/certificates/"
 IMPORTED: Final = "live/imported"
-RECEIPTS: Final = "live/receipts"
-"""The row that says whether the receipts of messages are released. An app that an older worker created may lack it."""
-NEW_APP: Final = b"new"
-"""The value of the row ``RECEIPTS`` in a new app, until its first message."""
-RELEASED: Final = b"released"
-"""The value of the row ``RECEIPTS`` once the app releases the receipts of messages."""
 
 NOT_DEDICATED: Final = ("(not dedicated)",)
 """The ``where`` with which a dedicated worker offers the components that have no ``where`` of their own.
 
-No worker has this label, so even the planners of earlier releases give that worker none of their slots.
+No worker has this label, so that worker gets none of their slots.
 """
 
 
@@ -109,16 +92,13 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     leaving: bool = False
     encrypted: bool = False
     """Whether the worker accepts only encrypted connections."""
-    takes_over: bool = False
-    """Whether the worker understands :class:`~quorate.app.core.records.wire.HandOver`."""
     full: int = 0
     """Revision of the table with which the worker last failed to claim a slot because its session may own no more keys.
     It is updated while another worker is leaving."""
     joined: int = 0
     session: int = 0
-    format: int = rules.OLDEST_FORMAT
-    orders_messages: bool = False
-    """Whether the worker understands ``Extra.after``, so that several messages of a pair may be in flight."""
+    format: int = 1
+    """The format of the data that the worker writes. The door refuses a worker with an earlier one."""
     version: str = ""
     """The version of the user's program, from ``App(version=)``."""
     survived: tuple[int, ...] = ()
@@ -137,13 +117,9 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     process: str = ""
     """The id of the worker's row under ``PROCESSES``. Empty if its attempts end with its session."""
     id: str = ""
-    """The process id in the worker's greeting, which is also its address in the tunnel. Empty before Quorate 0.7."""
+    """The process id in the worker's greeting, which is also its address in the tunnel."""
     machine: str = ""
     """Identifies the worker's machine; see ``transport/machines.py``. Empty if the worker has no tunnel."""
-    heeds_stalls: bool = False
-    """Whether the worker follows the rows under ``STALL_MARKS``, and can be the deputy of the relay."""
-    knows_lease_moves: bool = False
-    """Whether the worker recognizes a session of etcd whose keys have moved to another lease."""
 
     @property
     def route(self) -> str:
@@ -241,44 +217,9 @@ def component_key(component: str) -> str:
     return COMPONENTS + component
 
 
-def put_declaration(component: str, declaration: Declaration, format: int) -> op.Operation[Any]:
-    """Return the write of a component's row, with the marker that keeps out workers of a lower format."""
-    return op.put(component_key(component), msgspec.json.encode(_with_marker(declaration, format)))
-
-
-def put_finalize_requests(format: int) -> list[op.Operation[Any]]:
-    """Return the writes that ask to finalize an app for a format.
-
-    The rows of lower formats are written too, because an older release looks only at the rows that it knows.
-    """
-    return [op.put(row, b"") for requested, row in rules.FINALIZE.items() if requested <= format]
-
-
-def declarations_for_catalog(components: Mapping[str, Declaration], format: int) -> dict[str, Declaration]:
-    """Return the declarations in the form in which an app's state database stores them.
-
-    They carry a format marker only if the app is finalized. The command ``adopt`` reads that marker.
-    """
-    format = format if rules.FINALIZING.holds_in(format) else rules.OLDEST_FORMAT
-    return {name: _with_marker(declaration, format) for name, declaration in components.items()}
-
-
-def without_markers(components: Mapping[str, Declaration]) -> tuple[dict[str, Declaration], int]:
-    """Remove the format markers from stored declarations. Also return the highest format that the markers named."""
-    plain, highest = {}, rules.OLDEST_FORMAT
-    for name, declaration in components.items():
-        kind = declaration.kind
-        for format, marker in MARKERS.items():  # a command of an older release appends its marker to a later one
-            if marker in kind:
-                kind, highest = kind.replace(marker, ""), max(highest, format)
-        plain[name] = Declaration(kind, declaration.slots)
-    return plain, highest
-
-
-def _with_marker(declaration: Declaration, format: int) -> Declaration:
-    # With these, the commands of earlier releases still show the app as finalized.
-    earlier = "".join(MARKERS[lower] for lower in rules.FINALIZE if lower < format)
-    return Declaration(declaration.kind + earlier + MARKERS.get(format, ""), declaration.slots)
+def put_declaration(component: str, declaration: Declaration) -> op.Operation[Any]:
+    """Return the write of a component's row."""
+    return op.put(component_key(component), msgspec.json.encode(marked(declaration)))
 
 
 class Table:
@@ -292,12 +233,6 @@ class Table:
         self.processes: dict[str, WorkerProcess] = {}
         self.declarations: dict[str, Declaration] = {}
         self.declaration_revisions: dict[str, int] = {}
-        self.marker_formats: dict[str, int] = {}
-        """For each component whose stored declaration has one of the ``MARKERS``, the format of that marker."""
-        self.finalize_requests: set[str] = set()
-        """The rows of ``rules.FINALIZE`` that exist."""
-        self.receipts = b""
-        """The value of the row ``RECEIPTS``, or empty if that row does not exist."""
         self.imported_at = 0.0
         """When the state was last imported, in seconds since 1970."""
         self.plans: dict[str, SlotMap] = {}
@@ -327,10 +262,8 @@ class Table:
         """Number of changes of claims, plans and indexes; see :meth:`changed_since`."""
         self._last_changes = OrderedDict[str, int]()
         """The number of each component's last such change, in ascending order."""
-        self._finalized_format, self._finalized_at = 0, -1
-        """A cache of :attr:`finalized_format`, and the value of :attr:`worker_changes` for which it is valid."""
         self._groups, self._grouped_at = _WorkerGroups((), set()), -1
-        """The same for :meth:`_group_workers`."""
+        """A cache of :meth:`_group_workers`, and the value of :attr:`worker_changes` for which it is valid."""
         self.process_changes = 0
         """Number of changes of ``processes`` since :meth:`clear`."""
         self._claims_by_folder: dict[bytes, _ComponentClaims] = {}
@@ -368,57 +301,12 @@ class Table:
         """A value that changes with ``worker_changes``, and with the stall marks."""
         return self.worker_changes, self._stall_changes
 
-    @property
-    def format(self) -> int:
-        """The highest format that the marker of any stored declaration names, or 1."""
-        return max(self.marker_formats.values(), default=rules.OLDEST_FORMAT)
-
-    @property
-    def requested_format(self) -> int:
-        """The highest format for which the app is finalized or will be, or 0.
-
-        A marker on a declaration also counts as a request. That is because an older release, when it copies an app,
-        keeps the markers but leaves out the rows of ``rules.FINALIZE``.
-        """
-        marked = self.format
-        return max(
-            (format for format, row in rules.FINALIZE.items() if row in self.finalize_requests or format <= marked),
-            default=0,
-        )
-
-    @property
-    def finalized_format(self) -> int:
-        """The highest requested format that has taken effect, or 0.
-
-        A format has taken effect if no older worker runs, and each component's declaration has the format's marker,
-        which keeps older workers from starting.
-        """
-        if self._finalized_at != self.worker_changes:
-            requested = [format for format in rules.FINALIZE if format <= self.requested_format]
-            in_effect = [format for format in requested if not (self.older_workers(format) or self.unmarked(format))]
-            self._finalized_format, self._finalized_at = max(in_effect, default=0), self.worker_changes
-        return self._finalized_format
-
-    @property
-    def is_finalized(self) -> bool:
-        """Whether no worker of Quorate 0.3 or earlier runs, or can start with one of these components."""
-        return rules.FINALIZING.holds_in(self.finalized_format)
-
-    @property
-    def rolls_back_to(self) -> str | None:
-        """The earlier release to which the app can roll back, or None.
-
-        A single declaration with the marker of a newer format prevents the rollback.
-        """
-        return rules.rollback_release(max(self.format, self.finalized_format))
-
-    def older_workers(self, format: int) -> list[str]:
-        """Return the names of the workers that do not understand a format."""
-        return sorted(worker.name for worker in self.workers.values() if worker.format < format)
-
-    def unmarked(self, format: int) -> list[str]:
-        """Return the components with which a worker that does not understand a format could start."""
-        return [name for name in self.declarations if self.marker_formats.get(name, rules.OLDEST_FORMAT) < format]
+    def locate(self, address: Address) -> Address:
+        """Return a stored address with its current slot, which a migration may have changed."""
+        declaration = self.declarations.get(address.component)
+        if declaration is None or not isinstance(address.slot, int):
+            return address
+        return Address(address.component, slot_of(address.key, declaration.slots), address.key)
 
     def clear(self) -> None:
         """Remove everything, before all rows are read again."""
@@ -476,16 +364,8 @@ class Table:
             self._note_change(component)
         elif name.startswith(COMPONENTS):
             component = name[len(COMPONENTS) :]
-            plain, format = without_markers({component: _declaration_decoder.decode(value)})
-            self.declarations.update(plain)
+            self.declarations[component] = unmarked(_declaration_decoder.decode(value))
             self.declaration_revisions[component] = revision
-            self.marker_formats.pop(component, None)
-            if format in MARKERS:
-                self.marker_formats[component] = format
-        elif name in rules.FINALIZE.values():
-            self.finalize_requests.add(name)
-        elif name == RECEIPTS:
-            self.receipts = value
         elif name == HAS_INCOMING:
             self.has_incoming = True
         elif name == IMPORTED:
@@ -534,11 +414,6 @@ class Table:
         elif name.startswith(COMPONENTS):
             self.declarations.pop(name[len(COMPONENTS) :], None)
             self.declaration_revisions.pop(name[len(COMPONENTS) :], None)
-            self.marker_formats.pop(name[len(COMPONENTS) :], None)
-        elif name in rules.FINALIZE.values():
-            self.finalize_requests.discard(name)
-        elif name == RECEIPTS:
-            self.receipts = b""
         elif name == HAS_INCOMING:
             self.has_incoming = False
         elif name.startswith(CORDONS):
@@ -593,8 +468,7 @@ class Table:
             if (offer := group[0].offers.get(component)) is not None
         ]
         keys = [key for key, worker, offer in offers if not offer.where or set(offer.where) <= set(worker.labels)]
-        # If no worker qualifies, fall back to the workers that stand by. Earlier releases lack this fallback, and find
-        # no candidate. That causes no conflicting plans, because only a candidate writes a plan.
+        # If no worker qualifies, fall back to the workers that stand by.
         keys = keys or [key for key, worker, offer in offers if self._stands_by(worker, offer)]
         if (candidates := groups.candidates.get(tuple(keys))) is None:
             candidates = groups.candidates[tuple(keys)] = Candidates([groups.staying[key] for key in keys])
@@ -607,12 +481,9 @@ class Table:
     def _stands_by(self, worker: Worker, offer: Offer) -> bool:
         """Return whether a worker that lacks the labels of a component owns its slots as a last resort.
 
-        In an app with queues, an owner only stores a task that it may not execute. The offer does not announce that,
-        because workers of Quorate 0.5 would plan with it before the app is finalized.
+        The owner of a task that it may not execute only stores it.
         """
-        if offer.task is None or worker.dedicated:
-            return offer.is_standby
-        return rules.STANDBY_TASK_OWNERS.holds_in(self.finalized_format)
+        return offer.is_standby if offer.task is None or worker.dedicated else True
 
     def is_undeclared(self, component: str) -> bool:
         """Return whether a stored component is missing from the code of all workers. False while no worker runs."""

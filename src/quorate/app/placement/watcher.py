@@ -19,7 +19,7 @@ from quorate.errors import Compacted, InvalidArgument, QuorateError
 from quorate.store import KeyValue
 from quorate.store.views import EventKind, WatchEvent
 
-__all__ = ["TableWatcher", "read_workers"]
+__all__ = ["TableWatcher", "read_rows_of_live_workers", "read_workers"]
 
 RETRY_SECONDS: Final = 0.2
 APPLYING_SECONDS: Final = 0.01
@@ -171,3 +171,14 @@ class TableWatcher:
 async def read_workers(client: Client) -> list[Worker]:
     """Return the workers that have joined by now. A watched table may be behind."""
     return [decode_worker(row.value) for row in await client.range(prefix=WORKERS)]
+
+
+async def read_rows_of_live_workers(client: Client) -> Sequence[KeyValue]:
+    """Return the rows of the workers. On PostgreSQL, those of killed workers stay until a client outlasts them."""
+    rows = await client.range(prefix=WORKERS)
+    if rows and (service := postgres_of(client)) is not None:
+        outlasted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        service.outlast(row.session for row in rows).attach(None, outlasted)
+        await outlasted
+        rows = await client.range(prefix=WORKERS)
+    return rows

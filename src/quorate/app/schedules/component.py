@@ -86,7 +86,6 @@ class ScheduleKey(Component[str]):
     async def set(self, terms: Terms) -> None:
         """Create the schedule, or replace its due times, options, target and arguments."""
         with _passing_errors_to_caller():
-            await self._activation.state.key.slot.storage.formats.require_finalized("a schedule")
             schedule = await self.look()
             if schedule is None:
                 await self._start_due_runs(StoredSchedule(self.key, terms, Record(self._now())))
@@ -141,7 +140,7 @@ class ScheduleKey(Component[str]):
     @call(idempotent=True, retry=Retry(attempts=None))
     @tolerates_duplicates
     async def child_completed(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
-        """Like :meth:`child_ended`. From format 6 on, a run sends its result to this method."""
+        """Like :meth:`child_ended`. A run sends its result to this method."""
         await self.child_ended(incarnation, step, outcome)
 
     async def on_reminder(self, name: str) -> None:

@@ -38,7 +38,7 @@ class Indexer(BaseIndexer):
         changes = Changes()
         errors: dict[str, BaseException] = {}
         self._replace(head, changes, self._evaluate(head.schema, head.value, None, errors))
-        for row in changes.fields.get("indexed", head.indexed):  # a copy by Quorate 0.2 has the head without its rows
+        for row in changes.fields.get("indexed", head.indexed):  # an imported key may have the head without its rows
             changes.entries["index", row] = Entry("index", row, b"")
         return changes, {name: _describe(error) for name, error in errors.items()}
 

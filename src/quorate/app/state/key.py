@@ -13,11 +13,10 @@ import logging
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Final, Protocol, TypeVar, final
+from typing import Final, TypeVar, final
 
 import msgspec
 
-from quorate.app.core import rules
 from quorate.app.core._core import BaseKeyState, Batch, Changes, TooLarge, Window, encode_head
 from quorate.app.core.entropy import random_bits
 from quorate.app.core.records.head import EMPTY, Head, Result, decode_head
@@ -51,55 +50,14 @@ T = TypeVar("T")
 _log = logging.getLogger("quorate.app")
 
 
-class Formats(Protocol):
-    """The features that are enabled in an app, so that no worker can misread them; see ``placement/formats.py``."""
-
-    @property
-    def has_erasing_format(self) -> bool:
-        """Whether heads may have the fields of ``rules.ERASING``."""
-
-    @property
-    def releases_receipts(self) -> bool:
-        """Whether messages name their senders, and receipts are deleted."""
-
-    @property
-    def is_ready_for_messages(self) -> bool:
-        """Whether a message can be stored without :meth:`prepare_message` and :meth:`require`."""
-
-    def locate(self, address: Address) -> Address:
-        """Return a stored address with its current slot."""
-
-    async def require(self, feature: str, rule: rules.Rule) -> None:
-        """Enable a feature that workers without its rule would misread, or raise Unsupported."""
-
-    @property
-    def format(self) -> int:
-        """The format for which the app is finalized, or 0."""
-
-    @property
-    def may_omit_receipts(self) -> bool:
-        """Whether a message needs no receipt if its method tolerates duplicates."""
-
-    async def require_format(self, feature: str, rule: rules.Rule) -> None:
-        """Raise Unsupported unless the app is finalized for a format with this rule."""
-
-    async def require_finalized(self, feature: str) -> None:
-        """Return if the app is finalized, and otherwise raise Unsupported with the command that finalizes it."""
-
-    async def release_receipts(self) -> None:
-        """Keep older workers out, and let all workers release receipts. Raises Unsupported while an older one runs."""
-
-    async def prepare_message(self) -> None:
-        """Decide whether a new app releases receipts. This precedes its first message."""
-
-
 @dataclass(frozen=True, slots=True)
 class Storage:
     """The store and its settings, which all keys of a worker share."""
 
     store: StateStore
     clock: Clock
-    formats: Formats
+    locate: Callable[[Address], Address]
+    """Returns a stored address with its current slot, which a migration may have changed."""
     expiries: Mapping[str, float] = field(default_factory=dict)
     """The seconds of ``expire=``, by component."""
     indexers: dict[str, Indexer] = field(default_factory=dict)
@@ -327,9 +285,8 @@ class KeyState(BaseKeyState):
     def _add_fields(self, changes: Changes) -> None:
         """Add the time of a write, and the series of a key's first message."""
         storage = self.slot.storage
-        has_erasing_format = storage.formats.has_erasing_format
-        note_write(changes, self.latest, self.slot.expire if has_erasing_format else None, storage.clock.now())
-        if has_erasing_format and changes.messages and not self.latest.sent:
+        note_write(changes, self.latest, self.slot.expire, storage.clock.now())
+        if changes.messages and not self.latest.sent:
             changes.fields["series"] = random_bits(62) + 1
 
     def _bundle(self, head: Head, changes: Changes) -> Batch:

@@ -10,7 +10,6 @@ from urllib.parse import quote
 import msgspec
 
 from quorate._switches import check_switch
-from quorate.app.core import rules
 from quorate.app.core._core import Changes
 from quorate.app.core.records.head import Head
 from quorate.app.model.definition import Definition
@@ -46,7 +45,7 @@ class View(Protocol):
     def transaction(self) -> Changes | None: ...
     def sees_pending(self) -> bool: ...
     def head(self) -> Head: ...
-    async def prepare(self, feature: str = "", rule: rules.Rule | None = None, *, value_bytes: int = 0) -> None: ...
+    async def prepare(self, *, value_bytes: int = 0) -> None: ...
     def edit(self) -> Changes: ...
     async def save(self, changes: Changes) -> None: ...
 
@@ -119,7 +118,7 @@ class StoredMap(StateMap[T]):
         return changes, key.latest
 
     async def _write(self, key: str, data: bytes | None) -> None:
-        await self._view.prepare("self.state.map()", rules.MAPS)
+        await self._view.prepare()
         changes, head = self._edit()
         changes.add(Entry("item", self._entry_name(head, key), data))
         if data is not None and (changes.incarnation or not head.generations):  # only keys with a head are listed
@@ -128,7 +127,7 @@ class StoredMap(StateMap[T]):
 
     async def clear(self) -> None:
         self._view.attempted_writes += 1
-        await self._view.prepare("self.state.map()", rules.MAPS)
+        await self._view.prepare()
         key = self._view.key
         if key.size > key.slot.storage.store.value_max // 2:  # the head gets the name of this map
             await self._view.prepare(value_bytes=sum(map(len, key.latest.value)) + len(self._quoted))

@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import msgspec
 
-from quorate.app.core import rules
 from quorate.app.core._core import OVERHEAD_BYTES, Changes, find_in_head
 from quorate.app.core.records.call_id import CallId
 from quorate.app.core.records.head import Head, Result
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Entry
-from quorate.errors import Unsupported
 
 __all__ = ["find_result", "make_room", "result_entry", "spill"]
 
@@ -22,8 +20,6 @@ __all__ = ["find_result", "make_room", "result_entry", "spill"]
 async def find_result(state: KeyState, call_id: CallId) -> msgspec.Raw | None:
     """Return the result of a call of a loaded key, from its head or its entry, or None if the call has to run."""
     head = state.latest
-    if not call_id.number:
-        await state.slot.storage.formats.require("idempotency_key=", rules.IDEMPOTENCY_KEYS)
     result = find_in_head(head, call_id) if call_id.number else None
     if result is None and (not call_id.number or head.spilled_until):
         entry = await state.get("result", _name(call_id))
@@ -34,15 +30,12 @@ async def find_result(state: KeyState, call_id: CallId) -> msgspec.Raw | None:
     return None if result is None else result.replay(call_id, head.incarnation)
 
 
-async def spill(state: KeyState, changes: Changes, result: Result, results: tuple[Result, ...], now: float) -> None:
-    """Keep a result in an entry, because ``results``, which include it, do not fit into the head."""
+def spill(state: KeyState, changes: Changes, result: Result, now: float) -> None:
+    """Keep a result in an entry, because it does not fit into the head."""
     head = state.latest
-    if await _can_spill(state):
-        changes.fields["results"] = tuple(kept for kept in head.results if kept.expires > now)
-        changes.fields["spilled_until"] = max(head.spilled_until, result.expires)
-        changes.add(result_entry(result))
-    else:
-        changes.fields["results"] = results
+    changes.fields["results"] = tuple(kept for kept in head.results if kept.expires > now)
+    changes.fields["spilled_until"] = max(head.spilled_until, result.expires)
+    changes.add(result_entry(result))
 
 
 async def make_room(state: KeyState, value_bytes: int) -> None:
@@ -54,12 +47,10 @@ async def make_room(state: KeyState, value_bytes: int) -> None:
     names = (state.latest.generations, state.latest.indexed)
     room = store.value_max - value_bytes - OVERHEAD_BYTES - len(msgspec.msgpack.encode(names))
     while room >= 0 and len(msgspec.msgpack.encode(state.latest.results)) > room:
-        if not (_large(state.latest) and await _can_spill(state)):
-            return
         await state.load()
         head = state.latest
         large = _large(head)[: store.entries_max - 1]
-        if not large:  # a sweep has dropped them meanwhile
+        if not large:
             return
         moved = set(map(id, large))
         changes = Changes(
@@ -83,14 +74,6 @@ def _stand_in(result: Result) -> Result:
 def result_entry(result: Result) -> Entry:
     """Return the entry that keeps a result."""
     return Entry("result", _name(result), msgspec.msgpack.encode(result), result.expires)
-
-
-async def _can_spill(state: KeyState) -> bool:
-    try:
-        await state.slot.storage.formats.require("keeping this many results", rules.SPILLED_RESULTS)
-    except Unsupported:  # an older worker looks for results only in the head
-        return False
-    return True
 
 
 def _name(call_id: CallId | Result) -> bytes:

@@ -32,7 +32,6 @@ class RunFields(msgspec.Struct, gc=False):
     """The fields of a ``RunRecord`` that are read without activating its run."""
 
     incarnation: str = ""
-    version: int = 1
     status: str = ""
     stage: str | None = None
     started: float = 0.0
@@ -73,7 +72,7 @@ async def hold_result(state: KeyState, name: bytes) -> float | None:
     """Postpone the expiry of a result if its run may still repeat the call. Returns the new time, if there is one."""
     storage = state.slot.storage
     _, component, key, step_id = name.decode().split(":", 3)
-    address = storage.formats.locate(Address(component, 0, bytes.fromhex(key)))
+    address = storage.locate(Address(component, 0, bytes.fromhex(key)))
     run = record_of(decode_head((await storage.read(storage.store.load(address)))[1]))
     if not run.incarnation or run.ended is not None or not step_id.startswith(run.incarnation):
         return None

@@ -13,12 +13,12 @@ view becomes *stale*: it refuses all further writes, and the instance is replace
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable
 from typing import Any, Final, TypeVar, final
 
 import msgspec
 
-from quorate.app.core import rules
 from quorate.app.core._core import MUST_WAIT, BaseInvocation, BaseStateView, Changes
 from quorate.app.core.records.call_id import CallId, fingerprint
 from quorate.app.core.records.failures import ENCODING_ERRORS
@@ -126,7 +126,7 @@ class StateView(BaseStateView, State):
             raise ConfigError(f"all daemons of {definition.name} share their state: use delete() and clear()")
         has_rows = not self._is_in_memory() or definition.cls.on_reminder is not Component.on_reminder
         if has_rows:
-            await self.prepare("state.erase()", rules.ERASING)
+            await self.prepare()
         changes = self.edit()
         self.eraser, self.reminding, self._memory, self._read_as = (current.get(),), None, (), False
         self._replace_instance()
@@ -182,9 +182,8 @@ class StateView(BaseStateView, State):
 
     async def send(self, message: StoredMessage) -> None:
         """Add a message to the outbox. Raises Overloaded if it is full."""
-        key = self.key
-        if not (key.is_loaded and key.slot.storage.formats.is_ready_for_messages):
-            await self.prepare("self.send()", rules.MESSAGES, is_message=True)
+        if not self.key.is_loaded:
+            await self.prepare()
         changes = self.edit()
         self.add_message(changes, message)
         if changes is not self._changes:
@@ -212,22 +211,15 @@ class StateView(BaseStateView, State):
 
     # Writing in the current context: prepare(), edit(), save()
 
-    async def prepare(
-        self, feature: str = "", rule: rules.Rule | None = None, *, value_bytes: int = 0, is_message: bool = False
-    ) -> None:
-        """Load the key for a write, enable the rule that its ``feature`` needs, and make room for a large value."""
+    async def prepare(self, *, value_bytes: int = 0) -> None:
+        """Load the key for a write, and make room for a large value."""
         try:
-            if is_message:
-                await self.key.slot.storage.formats.prepare_message()
-            if rule is not None:
-                await self.key.slot.storage.formats.require(feature, rule)
             await self.key.load()
             if value_bytes:
                 await make_room(self.key, value_bytes)
                 await self.key.load()  # load again, because another commit may have failed meanwhile
-        except (QuorateError, asyncio.CancelledError) as error:
-            if not isinstance(error, Unsupported):  # a program may do without the feature
-                self.mark_stale()
+        except QuorateError, asyncio.CancelledError:
+            self.mark_stale()
             raise
 
     def _check_write(self, context: Context | None) -> None:
@@ -278,21 +270,13 @@ class StateView(BaseStateView, State):
     async def _find_in_scope(self, call_id: CallId, scope: str) -> msgspec.Raw | None:
         """Return the result for an ``idempotency_key`` within a scope, or set the id under which it will be kept.
 
-        Until the app is finalized, results are kept without their scope, where workers of Quorate 0.3 look for them.
-        Such a result does not tell its scope, so it counts only for a call with the same arguments afterward.
+        An old run may have a result without a scope. It counts only for a call with the same arguments.
         """
-        scoped, conflict = msgspec.structs.replace(call_id, caller=fingerprint(call_id.caller, scope)), None
-        try:
+        scoped, result = msgspec.structs.replace(call_id, caller=fingerprint(call_id.caller, scope)), None
+        with contextlib.suppress(InvalidArgument):
             result = await self._find_unless_erased(call_id)
-        except InvalidArgument as error:
-            result, conflict = None, error
-        if result is None:
-            result = await self._find_unless_erased(scoped)
-        if result is None and rules.SCOPED_SIGNAL_KEYS.holds_in(self.key.slot.storage.formats.format):
+        if result is None and (result := await self._find_unless_erased(scoped)) is None:
             call_id.caller = scoped.caller
-        elif result is None and conflict is not None:
-            command = f"quorate app finalize {self.definition.app.name}"
-            raise InvalidArgument(f"{conflict}. Different signals can share a key only after `{command}`")
         return result
 
     async def _find_unless_erased(self, call_id: CallId) -> msgspec.Raw | None:
@@ -311,8 +295,8 @@ class StateView(BaseStateView, State):
         call_id = self._owner and self._owner.call_id
         changes.add(result_entry(result.without_contents() if call_id and call_id.keeps_no_result else result))
 
-    def _spill(self, changes: Changes, result: Result, results: tuple[Result, ...], now: float) -> Awaitable[None]:
-        return spill(self.key, changes, result, results, now)
+    def _spill(self, changes: Changes, result: Result, now: float) -> None:
+        spill(self.key, changes, result, now)
 
     def abort(self) -> None:
         """Drop the changes of the transaction. Tasks that the call leaves behind cannot write a part of it later."""

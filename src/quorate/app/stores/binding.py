@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import msgspec
@@ -22,6 +22,7 @@ from quorate._fork_delay import lazy_import
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.core.entropy import random_id
+from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.slots import Declaration, SlotId
 from quorate.app.state.store import BulkStore, StateStore
 from quorate.app.stores.cluster import ClusterStore
@@ -36,20 +37,23 @@ if TYPE_CHECKING:
     from quorate.backends.postgres.service import Postgres
 
 __all__ = [
-    "CLUSTER", "RECORD", "VARIABLE", "Binding", "StoreRecord", "open_catalog", "open_store", "postgres_of",
-    "read_record", "store_of",
+    "CLUSTER", "OLD_VERSION", "RECORD", "VARIABLE", "Binding", "StoreRecord", "open_catalog", "open_store",
+    "postgres_of", "read_record", "store_of",
 ]  # fmt: skip
 
 VARIABLE: Final = "QUORATE_APP_STORE"
 RECORD: Final = "store"
 CLUSTER: Final = "cluster"
 """Stands for the default store, in place of a URL and as an identity."""
+OLD_VERSION: Final = 1
+"""The version of the record in all earlier formats."""
 
 
 class StoreRecord(msgspec.Struct, frozen=True):
     """The store of an app, without credentials."""
 
-    version: int = 1
+    version: int = FORMAT
+    """Is ``OLD_VERSION`` until a process of this release changes the app. Old workers refuse any other."""
     identity: str = CLUSTER
     """Empty while the state is being replaced."""
     shown: str = "the cluster"
@@ -64,11 +68,18 @@ class StoreRecord(msgspec.Struct, frozen=True):
     """Whether the rows of state in the cluster are those of an unfinished copy, which the next attempt may delete."""
     checksum: str = ""
     """The checksum of the state before an unfinished change of slots."""
+    needs_conversion: bool = False
+    """Whether the state may have data of an earlier format although the record has the present version."""
 
     @staticmethod
     async def read(client: Client) -> StoreRecord:
         """Return the record of an app that has run."""
-        return (await read_record(client))[0] or StoreRecord()
+        return (await read_record(client))[0] or StoreRecord(OLD_VERSION)
+
+    @property
+    def is_converted(self) -> bool:
+        """Whether all data has the present format; see ``door/``."""
+        return self.version == FORMAT and not self.needs_conversion
 
     @property
     def is_custom(self) -> bool:
@@ -169,11 +180,6 @@ class Binding(NamedTuple):
     is_alone: bool = False
     """Whether the store's database is also the coordination service."""
 
-    async def mark(self, markers: Sequence[str]) -> None:
-        """Record markers in the database, if the store is one; see :meth:`Catalog.mark`."""
-        if self.catalog is not None:
-            await self.catalog.mark(self.record.cluster, markers)
-
     def on_went_back(self, callback: Callable[[], object]) -> None:
         """Call ``callback`` whenever the database has lost commits of this worker.
 
@@ -187,15 +193,23 @@ class Binding(NamedTuple):
         if self.catalog is not None:
             cast("PostgresStore", self.store).owns = owns
 
+    def check_same_state(self, record: StoreRecord) -> None:
+        """Raise ConfigError unless a record is the one under which the store was opened, apart from a conversion."""
+        record.check_finished(self.app)
+        own = self.record
+        if msgspec.structs.replace(record, version=own.version, needs_conversion=own.needs_conversion) != own:
+            raise ConfigError(f"the state of the app {self.app} was migrated after this worker started: restart it")
+
     async def check(self) -> None:
         """Raise ConfigError if the state has moved. A worker calls this after each registration, before it claims.
 
         A migration changes the record first and looks for workers next, so one of the two always notices the other.
         """
-        record = await StoreRecord.read(self.client)
-        record.check_finished(self.app)
-        if record != self.record:
-            raise ConfigError(f"the state of the app {self.app} was migrated after this worker started: restart it")
+        stored, _ = await read_record(self.client)
+        self.check_same_state(stored or StoreRecord())
+        record = stored or await _record_first(self.client, self.app, StoreRecord())  # the cluster has been emptied
+        if not record.is_converted:
+            raise ConfigError(f"the data of the app {self.app} has to be converted, as after a restore: restart it")
         if self.failover is not None:
             await self.failover.check()
 
@@ -220,7 +234,7 @@ async def open_store(
         target = os.environ.get(VARIABLE, "")
     if not isinstance(target, str) and not all(hasattr(target, name) for name in ("take", "load", "commit")):
         raise ConfigError(f"invalid store of type {type(target).__name__}: expected a URL or a StateStore")
-    record = (await read_record(client))[0] or (StoreRecord() if has_run else None)
+    record = (await read_record(client))[0] or (StoreRecord(OLD_VERSION) if has_run else None)
     if record is not None:
         record.check_finished(app)
     with open_catalog(app, store_of(client, target) if isinstance(target, str) else CLUSTER) as catalog:
@@ -290,7 +304,7 @@ async def read_record(client: Client) -> tuple[StoreRecord | None, int]:
         return None, 0
     with contextlib.suppress(msgspec.DecodeError):
         record = msgspec.json.decode(row.value, type=StoreRecord)
-        if record.version == 1:
+        if record.version in (OLD_VERSION, FORMAT):
             return record, row.mod_revision
     raise Unsupported("the record of the app's store was written by a later version or by hand: upgrade Quorate")
 

@@ -9,7 +9,7 @@
     search/<component>/<name><key>                  the length of the name, in decimal digits
     seals/<component>/<index>                       the seal of an index
 
-All parts but the last are percent-encoded. Quorate 0.1 reads and writes the first two forms too.
+All parts but the last are percent-encoded.
 """
 
 from __future__ import annotations

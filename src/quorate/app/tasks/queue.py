@@ -12,12 +12,11 @@ from quorate.aio import Client
 from quorate.api import op
 from quorate.app.calling.caller import Caller
 from quorate.app.calling.outage_wait import begin_outage_wait
-from quorate.app.core import rules
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.names import list_names
 from quorate.app.core.records.slots import BEHIND_SECONDS
 from quorate.app.model.context import current
-from quorate.app.placement.table import PAUSES, Table
+from quorate.app.placement.table import PAUSES
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.binding import VARIABLE
 from quorate.app.stores.reserve import commit_with_reserve
@@ -26,10 +25,10 @@ from quorate.app.tasks.counting.offline import MeasureOutboxAt, count_without_wo
 from quorate.app.tasks.dispatch.messenger import ask_worker
 from quorate.app.tasks.dispatch.roster import counters_of, pause_name
 from quorate.app.tasks.programs import ProgramEntry, Programs
-from quorate.errors import ConfigError, InvalidArgument, Unsupported, never_supported
+from quorate.errors import ConfigError, InvalidArgument, never_supported
 
 __all__ = [
-    "DEFAULT_QUEUE", "TaskQueue", "check_finalized", "check_queue_name", "parse_behind", "select_queues", "store_pause",
+    "DEFAULT_QUEUE", "TaskQueue", "check_queue_name", "parse_behind", "select_queues", "store_pause",
 ]  # fmt: skip
 
 DEFAULT_QUEUE: Final = "default"
@@ -82,7 +81,7 @@ class TaskQueue:
         """Let no worker begin a task of this queue, or only no run of ``task``, until :meth:`resume`.
 
         Running attempts go on, and starts are still accepted. The pause is stored, and needs no worker. Raises
-        InvalidArgument for a task of another queue, and Unsupported until the app is finalized.
+        InvalidArgument for a task of another queue.
         """
         await self._set_paused(task, True)
 
@@ -129,7 +128,6 @@ class TaskQueue:
             await context.barrier()  # in a workflow's run(), this refuses the request
         connection = self._connection()
         table = connection.watcher.table
-        check_finalized(table, self._app, self.name)
         names = set(self._task_names.values())
         if any(task in names and offer.task is None for task, offer in table.offers()):
             raise never_supported(
@@ -153,15 +151,6 @@ def parse_behind(behind: Duration) -> float:
         return to_seconds(behind, "behind", may_be_infinite=True)
     except InvalidArgument as error:
         raise ConfigError(str(error)) from None
-
-
-def check_finalized(table: Table, app: str, queue: str) -> None:
-    """Raise Unsupported if an app has run, and has no queues yet."""
-    if table.declarations and not rules.QUEUES.holds_in(table.format):
-        raise Unsupported(
-            f"the queue {queue} needs an app that is finalized for Quorate 0.6: upgrade all workers, and run "
-            f"`quorate app finalize {app}`"
-        )
 
 
 async def store_pause(client: Client, watcher: TableWatcher, name: str, *, is_paused: bool) -> None:

@@ -12,7 +12,6 @@ __all__ = ["SLOTS_WITHOUT_QUEUE", "SLOTS_WITH_QUEUE", "follow_stored_slots"]
 
 SLOTS_WITH_QUEUE: Final = 8
 SLOTS_WITHOUT_QUEUE: Final = 64
-"""A caller of Quorate 0.5 can declare a task without ``queue=``, and assumes this number."""
 
 
 def follow_stored_slots(definitions: Mapping[str, Definition], watcher: TableWatcher, *, is_worker: bool) -> None:

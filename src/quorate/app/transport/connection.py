@@ -32,11 +32,11 @@ BATCH_MESSAGES_MAX: Final = 16
 """Highest number of long messages whose parts are sent in turns."""
 BATCH_BYTES_MAX: Final = 2 * MESSAGE_BYTES_MAX
 """After long messages of this size have begun, all of them are finished before the next one begins. So the peer
-regularly has no incomplete message, and can serve other connections. Quorate 0.2 sends without such pauses."""
+regularly has no incomplete message, and can serve other connections."""
 PARTED_MAX: Final = 64
-"""Highest number of incomplete long messages from one peer. Quorate 0.1 uses all of them."""
+"""Highest number of incomplete long messages from one peer."""
 PARTED_BYTES_MAX: Final = (BATCH_MESSAGES_MAX + 1) * MESSAGE_BYTES_MAX
-"""The limit on their total size: one batch of Quorate 0.2, plus a cast."""
+"""The limit on their total size: a whole batch, plus a cast."""
 
 _FRAME_HEADER: Final = struct.Struct("<I")
 _PART_HEADER: Final = struct.Struct("<II")

@@ -42,7 +42,7 @@ from quorate.app.transport.budget import Budget
 from quorate.app.transport.connection import CLOSE_SECONDS, Connection
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.routes import Router
-from quorate.app.transport.stamps import OtherCopy, StampChecker, StampSource, StampUnavailable
+from quorate.app.transport.stamps import OtherCopy, OtherVersion, StampChecker, StampSource, StampUnavailable
 from quorate.app.transport.waiting import wait_for
 from quorate.app.tunnel.tunnel import Tunnel
 from quorate.engine.addresses import split_address
@@ -506,10 +506,12 @@ class Peers:
             raise peer._ended()
         if challenge.version != VERSION:
             connection.close()
-            raise Unreachable(
+            refusal = OtherVersion(
                 f"the worker {connection.peer} speaks version {challenge.version} of the protocol, this process "
                 f"{VERSION}: run the same version of quorate"
             )
+            refusal.stamp = challenge.stamp
+            raise refusal
         connection.trusted = True
         proof = compute_proof(self._secret, challenge.nonce, self._app)
         # Skip the check for a probe, which sends no requests, and for the tunnel, which leads only to workers that use

@@ -14,7 +14,7 @@ A caller that has seen the worker open or renew its session needs no stamp, beca
 a fleet would need a commit for each pair of its workers.
 
 A full cluster may have no room for a stamp, but callers must still be able to read and delete. The worker is then
-treated like a worker of an earlier release, which writes no stamps, and is checked again at the next connection.
+accepted unless it is known to use another copy, and is checked again at the next connection.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ import msgspec
 from quorate.app.core.records.wire import Failure, Message, Reply
 from quorate.errors import QuorateError, Unreachable
 
-__all__ = ["BLANK_STAMP", "OtherCopy", "StampChecker", "StampSource", "StampUnavailable", "Stamper"]
+__all__ = ["BLANK_STAMP", "OtherCopy", "OtherVersion", "StampChecker", "StampSource", "StampUnavailable", "Stamper"]
 
 ID_BYTES: Final = 16
 NUMBER_BYTES: Final = 8
@@ -44,6 +44,12 @@ WORKERS_MAX: Final = 4096
 
 class OtherCopy(Unreachable):
     """The caller's cluster lacks the ``stamp`` that a worker has written."""
+
+    stamp = b""
+
+
+class OtherVersion(Unreachable):
+    """The worker that has offered this ``stamp`` speaks another version of the protocol."""
 
     stamp = b""
 
@@ -62,7 +68,7 @@ class StampSource(Protocol):
         """Return whether the process that offers a stamp is known to have written here since this caller connected."""
 
     async def is_copied(self, worker: str) -> bool:
-        """Return whether a worker without stamps, as in Quorate 0.6, is known to use another copy of the cluster."""
+        """Return whether a worker that writes no stamp is known to use another copy of the cluster."""
 
 
 @final

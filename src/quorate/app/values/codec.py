@@ -191,7 +191,7 @@ class Codec:
 
         The ``full`` dump runs all custom serializers. The ``bare`` dump skips some, such as those of excluded fields.
         Neither always works: one field may be encodable only by its serializer, while the serializer of another field
-        masks its value. Quorate 0.3 wrote the bare form, so that form is preferred if it is read back unchanged.
+        masks its value. The bare form, which stored digests rely on, is preferred if it is read back unchanged.
         """
         full = None
         with contextlib.suppress(Exception):  # serializers and validators may raise anything

@@ -107,7 +107,7 @@ class _Shape(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class _ShapeWithVarying(_Shape, frozen=True, gc=False):
     """A shape that also stores the values that are encoded differently each time, such as encrypted ones.
 
-    Only a shape with such values is stored in this form. Earlier releases of Quorate ignore the field ``varying``.
+    Only a shape with such values is stored in this form.
     """
 
     varying: tuple[_Varying, ...] | None = None

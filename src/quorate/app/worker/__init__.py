@@ -4,7 +4,7 @@
 
     setup.py       the options, and the connection to the cluster that all subsystems share
     grants.py      the advice for a grant that is too narrow
-    storage.py     the app's store, and the format of its data
+    storage.py     the app's store, and the conversion of old data
     components.py  the host of components, with their messages and reminders
     features.py    jobs, the app's databases, incoming tasks and limits
     runs.py        workflows, tasks, and their child processes

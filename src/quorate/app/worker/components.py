@@ -31,9 +31,9 @@ from quorate.app.runtime.tasks import Tasks
 from quorate.app.state.key import Storage
 from quorate.app.stats.problems import Problems
 from quorate.app.stats.sentry import SentryScopes, uses_sentry
+from quorate.app.stores.binding import Binding
 from quorate.app.tasks.stand_ins import DefinitionsWithStandIns
 from quorate.app.worker.setup import WorkerSetup
-from quorate.app.worker.storage import WorkerStorage
 
 __all__ = ["WorkerComponents"]
 
@@ -43,7 +43,7 @@ class WorkerComponents:
     """The subsystem on which all features of a worker are built."""
 
     def __init__(
-        self, setup: WorkerSetup, storage: WorkerStorage, deadlines: Deadlines, used: dict[Any, None] | None
+        self, setup: WorkerSetup, binding: Binding, deadlines: Deadlines, used: dict[Any, None] | None
     ) -> None:
         definitions, table, clock = setup.definitions, setup.watcher.table, setup.runtime.clock
         self._setup = setup
@@ -56,7 +56,7 @@ class WorkerComponents:
         environment = Environment(setup.runtime, self.tasks, deadlines, self.problems, used=used)
 
         expiries = {name: one.expire for name, one in definitions.items() if one.expire is not None}
-        state = Storage(storage.store, clock, storage.guard, expiries)
+        state = Storage(binding.store, clock, table.locate, expiries)
         self.dispatcher: Final = Dispatcher(environment, setup.watcher, state.window)
         self.poison: Final = PoisonDetector(environment, table, lambda: self.host.is_alive())
         source_reader = SourceReader(setup.app._declarer, setup.client, table, setup.caller, state)
@@ -65,7 +65,7 @@ class WorkerComponents:
         inbox, scheduler = Inbox(table, self.poison, self.row_sources), self.dispatcher.scheduler
         self.host: Host = Host(definitions, environment, state, setup.caller, self.provide, scheduler, inbox)
         setup.runtime.threads.has_session = self.host.is_alive
-        storage.binding.trust_owned_slots(self._owns)
+        binding.trust_owned_slots(self._owns)
 
         self.receivers: Final = DefinitionsWithStandIns(definitions, table) if setup.has_tasks else definitions
         signals = DeclaredSignals(setup.watcher, clock)
@@ -90,9 +90,9 @@ class WorkerComponents:
         for name, resource in self._attributes[definition].items():
             setattr(component, name, resource)
 
-    def open_indexes(self, storage: WorkerStorage, client: IndexClient) -> IndexWriter:
+    def open_indexes(self, binding: Binding, client: IndexClient) -> IndexWriter:
         """Return the writer that keeps the indexes of these components up to date."""
-        indexes = IndexWriter(self.host, storage.binding, client, storage.guard)
+        indexes = IndexWriter(self.host, binding, client)
         self._setup.stack.push_async_callback(indexes.close)
         return indexes
 
@@ -119,7 +119,7 @@ class WorkerComponents:
         late = LateComponents(self.tasks, setup.watcher, setup.get_name, setup.find_undeclared, add, offer)
         setup.stack.callback(late.close)
 
-    async def start_expiry(self) -> None:
+    def start_expiry(self) -> None:
         """Begin to erase the keys that have outlived their ``expire=``."""
         self._setup.stack.callback(self.expiry.close)
-        await self.expiry.start()
+        self.expiry.start()

@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
+from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.processes import WorkerProcess, process_id
-from quorate.app.core.rules import NEWEST_FORMAT
 from quorate.app.indexes.writer import IndexWriter
 from quorate.app.jobs.scheduler import JobScheduler
 from quorate.app.model.threads import ThreadPool
@@ -17,16 +17,13 @@ from quorate.app.placement.failover_pause import FailoverPause
 from quorate.app.placement.membership import Membership
 from quorate.app.placement.own_process import OwnProcess
 from quorate.app.placement.table import Worker
+from quorate.app.stores.binding import Binding
 from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.listener import WorkerListener
 from quorate.app.worker.runs import WorkerRuns
 from quorate.app.worker.setup import WorkerSetup
-from quorate.app.worker.storage import WorkerStorage
 
 __all__ = ["describe_worker", "join", "new_membership"]
-
-TTL_SECONDS: Final = 5.0
-"""A silent worker loses its slots after this long, unless the backend's minimum session lifetime is longer."""
 
 _thread_pools: Final[set[ThreadPool]] = set()
 """The thread pools of all workers in this process. They share the GIL, so one worker's threads delay the others too."""
@@ -46,11 +43,7 @@ def describe_worker(
         offers={name: worker.restrict(one, is_internal=definitions[name].is_internal) for name, one in offers.items()},
         topics=tuple(subscription.pattern for subscription in setup.app.subscriptions),
         encrypted=setup.peers.encryption is not None,
-        takes_over=True,
-        format=NEWEST_FORMAT,
-        orders_messages=True,
-        heeds_stalls=True,
-        knows_lease_moves=True,
+        format=FORMAT,
         process=runs.process,
         id=process_id(listener.stamper.id),
         machine="" if setup.peers.tunnel is None else listener.signs.machine,
@@ -60,7 +53,7 @@ def describe_worker(
 async def new_membership(
     setup: WorkerSetup,
     worker: Worker,
-    storage: WorkerStorage,
+    binding: Binding,
     components: WorkerComponents,
     listener: WorkerListener,
     runs: WorkerRuns,
@@ -73,8 +66,8 @@ async def new_membership(
         return components.poison.testify(worker, was_blocked=listener.watchdog.was_blocked())
 
     listed_worker = ListedWorker(listener.stamper.id, worker.address, worker.encrypted)
-    await setup.stack.enter_async_context(keep_listed_in_store(storage.binding, listed_worker))
-    ttl, frozen_seconds, own_process = _choose_ttl(setup), setup.options.frozen_seconds, None
+    await setup.stack.enter_async_context(keep_listed_in_store(binding, listed_worker))
+    ttl, frozen_seconds, own_process = setup.ttl, setup.options.frozen_seconds, None
     if worker.process:
         machine = listener.signs.machine
         process = WorkerProcess(worker.process, "", worker.address, ttl, frozen_seconds, worker.encrypted, machine)
@@ -89,13 +82,12 @@ async def new_membership(
         ttl=ttl,
         hand_over=setup.caller.hand_over,
         pause=FailoverPause(setup.client, setup.watcher, setup.definitions, may_skip=frozen_seconds > 0),
-        excludes_older=storage.is_external,
         check=indexes.join,
         on_lost=on_lost,
         work=runs.unfinished,
         process=own_process,
     )
-    storage.binding.on_went_back(functools.partial(indexes.went_back, membership.rejoin))
+    binding.on_went_back(functools.partial(indexes.went_back, membership.rejoin))
     return membership
 
 
@@ -112,10 +104,5 @@ async def join(setup: WorkerSetup, membership: Membership, listener: WorkerListe
     listener.membership, listener.watchdog.on_starved = membership, on_starved
     await runs.watch_absences(membership)
     await membership.start()
-    runs.watch_outages(membership, _choose_ttl(setup))
+    runs.watch_outages(membership, setup.ttl)
     listener.accept_own_calls()
-
-
-def _choose_ttl(setup: WorkerSetup) -> float:
-    ttl = setup.options.ttl
-    return max(TTL_SECONDS, setup.client.capabilities.ttl_range[0]) if ttl is None else ttl

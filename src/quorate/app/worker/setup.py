@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from quorate import aio
 from quorate.api import node as threaded
@@ -32,6 +32,8 @@ from quorate.app.workflows.replay.program import programs_of
 __all__ = ["Blueprint", "Target", "WorkerOptions", "WorkerSetup"]
 
 Target = str | aio.Client | aio.Node | threaded.Node | None
+TTL_SECONDS: Final = 5.0
+"""A silent worker loses its slots after this long, unless the backend's minimum session lifetime is longer."""
 
 
 class Blueprint(Protocol):
@@ -91,6 +93,12 @@ class WorkerSetup:
         self.definitions = dict(self.app.definitions)
         self.programs = programs_of(self.definitions)
         self.definitions |= self.find_undeclared()
+
+    @property
+    def ttl(self) -> float:
+        """The lease of the worker's sessions, in seconds."""
+        ttl = self.options.ttl
+        return max(TTL_SECONDS, self.client.capabilities.ttl_range[0]) if ttl is None else ttl
 
     @property
     def has_tasks(self) -> bool:

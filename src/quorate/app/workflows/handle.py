@@ -47,7 +47,6 @@ from quorate.errors import (
     Overloaded,
     QuorateError,
     RequestTimeout,
-    Unsupported,
 )
 
 __all__ = ["Signal", "WorkflowHandle", "current_replay", "seconds_to_wait", "start_message", "start_options"]
@@ -254,7 +253,6 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         :param after: A delay before the run begins. The run joins the queue of its limit, if any, after the delay.
         :param deadline: The run is canceled this long after its start.
         :raises InvalidArgument: For an invalid option, or if the run was started with another input.
-        :raises Unsupported: If an option or the workflow's limit needs ``quorate app finalize``, which has not run.
         """
         if group is None and priority is None and after is None and deadline is None:
             return self._call("start", input)  # type: ignore[no-any-return]
@@ -300,10 +298,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         if options is not None:
             outcome = await self._call("execute_with", input, options)
         else:
-            try:
-                outcome = await self._call("execute", input)
-            except Unsupported:  # the worker runs Quorate 0.3, which lacks `execute`
-                outcome = await self._call("start", input)
+            outcome = await self._call("execute", input)
         if outcome is None:
             return await self._wait_for_result(seconds - (time.monotonic() - began), (input,))
         program: Program = self.definition.cls.__quorate_program__
@@ -357,8 +352,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         the code, and which would therefore get stuck when it wakes.
 
         Raises NoSuchRun for an unknown id, RunEnded if the run has completed or was canceled, and InvalidArgument if
-        the run cannot be resumed with these arguments. After an upgrade from Quorate 0.3, resuming a failed run or
-        passing ``from_step`` raises Unsupported until you have run ``quorate app finalize``.
+        the run cannot be resumed with these arguments.
         """
         if from_step is not None and (type(from_step) is not int or from_step < 1):
             raise InvalidArgument(f"invalid from_step={from_step!r}: expected the position of a step, from 1")
@@ -449,9 +443,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         ``identity`` is a token that tells the run that sent the previous answer from other runs with the same id. It is
         None for the first answer, and then the run's input is compared with ``input`` instead.
         """
-        # The worker sends the run's identity in the field `line`, but only after `quorate app finalize`. If `line` is
-        # empty, there is nothing to check.
-        if not answer.line or answer.line == identity:
+        if answer.line == identity:  # the worker sends the run's identity in this field
             return
         if identity or (
             answer.digest != self._program.describe_input(input)[0] and not await self._call("has_input", input)

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Literal, TypeVar, final, overload
 
 from quorate._switches import check_switch
-from quorate.app.core.asyncio_internals import was_gather_canceled
 from quorate.app.model.context import current
+from quorate.app.workflows.journal.old_rules import map_with_gather
 from quorate.app.workflows.replay.cancellation import shield_from_anyio
 from quorate.app.workflows.replay.loop import RunTask, is_cancellation
 from quorate.app.workflows.replay.replay import RunContext
@@ -52,8 +52,8 @@ async def map(
     if type(window) is not int or window < min(len(results), 1):
         raise InvalidArgument(f"invalid window={window!r}: expected a whole number of at least 1")
     context = current.get()
-    if isinstance(context, RunContext) and not context.replay.waits_for_clean_up:
-        await _map_with_gather(function, results, window, return_exceptions)
+    if isinstance(context, RunContext) and context.replay.ends_without_clean_up:
+        await map_with_gather(function, results, window, return_exceptions, lambda: context.replay.is_canceled)
     elif results:
         await _Map(function, results, return_exceptions).run(window)
     return results
@@ -149,50 +149,3 @@ class _Map:
 def _is_canceled_by_run(task: object) -> bool:
     """Return whether an asyncio task was canceled because the whole run is being canceled, is ending or restarts."""
     return isinstance(task, RunTask) and task.is_ending
-
-
-async def _map_with_gather(
-    function: Callable[[Any], Awaitable[Any]], results: list[Any], window: int, return_exceptions: bool
-) -> None:
-    """The ``map`` of Quorate 0.4, which is needed to replay the journals of that release.
-
-    When canceled, this version ends as soon as any one item has ended, without waiting for the others to clean up.
-    """
-    pending = enumerate(results)
-    gathering: Any = None  # with eager tasks, work() runs before this is assigned
-
-    def is_gather_canceled() -> bool:
-        return gathering is not None and was_gather_canceled(gathering)  # Python 3.10 lacks Task.cancelling()
-
-    async def work() -> None:
-        for index, item in pending:
-            was_run_canceled, was_gather_canceled = _is_run_canceled(), is_gather_canceled()
-            try:
-                results[index] = await function(item)
-            except Exception as error:
-                if return_exceptions and is_gather_canceled() and not was_gather_canceled:
-                    raise asyncio.CancelledError from error  # a clean-up error must not hide the cancellation
-                # Check for cancellation directly, because the error's class proves nothing: awaiting a canceled child
-                # run also raises Canceled, and the clean-up of a canceled item may raise any error.
-                is_newly_canceled = _is_run_canceled() and not was_run_canceled
-                if is_newly_canceled or not return_exceptions:
-                    raise
-                results[index] = error
-
-    tasks = [asyncio.ensure_future(work()) for _ in range(min(window, len(results)))]
-    gathering = asyncio.gather(*tasks)
-    try:
-        await gathering
-    except asyncio.CancelledError:
-        # gather() has canceled all tasks, and a second cancel would interrupt their clean-up.
-        raise
-    except Exception:
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
-        raise
-
-
-def _is_run_canceled() -> bool:
-    context = current.get()
-    return isinstance(context, RunContext) and context.replay.is_canceled

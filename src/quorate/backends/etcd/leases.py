@@ -83,7 +83,6 @@ class Lease:
         self._sent_at = 0.0  # when that attempt sent its latest request
         self._test_read: Reply[Any] | None = None  # if this read succeeds and the renewal hangs, suspect a proxy
         self._next_renewal_at = 0.0  # when the next renewal is due
-        self._may_move = True
         self._has_warned = False  # of a move that etcd refuses
         self._closed: Reply[None] | None = None
 
@@ -117,12 +116,6 @@ class Lease:
         """Renew at once, because there is a new connection."""
         self._sent_at = lease_clock()
         self._next_renewal_at = 0.0
-
-    def allow_moves(self, is_allowed: bool) -> None:
-        """Allow or forbid that keys get a lease other than the first. If it is forbidden, the session ends instead."""
-        self._may_move = is_allowed
-        if not is_allowed and self._successors:
-            self.lose()
 
     def _finish_attempt(self, attempt: Reply[None]) -> None:
         error = attempt.error
@@ -198,8 +191,6 @@ class Lease:
 
         if term != self._term:
             self._successors += 1
-            if not self._may_move:
-                raise SessionLost("etcd has elected a leader, and the session must not move to another lease")
             grant = yield self._grant(connection, successor_id(self.id, self._successors))
             self.leases, self._term = (*self.leases, grant.ID), term
         if self.is_over:  # close() may have missed the new lease, which has no keys and expires

@@ -44,7 +44,6 @@ class EtcdSession:
         self.ttl: Final = lease.ttl
         self.soon: Final = channel.soon
         self.close: Final = lease.close
-        self.allow_moves: Final = lease.allow_moves
         self._lease = lease
         self._mover = lease.mover
         self._channel = channel

@@ -1,4 +1,4 @@
-"""A worker with accounts: ``python account_worker.py URL NAME TTL``. It also runs on release 0f045d3."""
+"""A worker with accounts: ``python account_worker.py URL NAME TTL``."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
-"""The app of the tests of erasing, expiry and receipts. As a program it is a worker, also with Quorate 0.2."""
+"""The app of the tests of erasing, expiry and receipts."""
 
-import asyncio
 import contextlib
-import sys
 
 import quorate.app as q
 
@@ -100,13 +98,3 @@ def declare(**options):
             return {id: count async for id, count in self.state.map("payments", int).items()}
 
     return app, Customer, events
-
-
-async def work(url: str, name: str, store: str) -> None:
-    async with declare()[0].run(url, name=name, ttl=40, store=store):
-        print("ready", flush=True)
-        await asyncio.to_thread(sys.stdin.read)
-
-
-if __name__ == "__main__":
-    asyncio.run(work(*sys.argv[1:]))

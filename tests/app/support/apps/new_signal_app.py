@@ -1,10 +1,8 @@
-"""Two versions of an app, of which the second has a new signal. As a program, ``URL`` runs the first one's children.
+"""Two versions of an app, of which the second has a new signal.
 
 Labels decide which worker has the children, and which has the senders.
 """
 
-import asyncio
-import sys
 from types import SimpleNamespace
 
 import quorate.app as q
@@ -47,13 +45,3 @@ def build(has_signal: bool) -> SimpleNamespace:
             await self.send(Child.at(child).signal, Child.done, "message")
 
     return SimpleNamespace(app=app, Child=Child, Parent=Parent, Sender=Sender)
-
-
-async def work(url: str) -> None:
-    async with build(has_signal=False).app.run(url, name="old", labels=["children"], ttl=40, store="cluster"):
-        print("ready", flush=True)
-        await asyncio.to_thread(sys.stdin.read)
-
-
-if __name__ == "__main__":
-    asyncio.run(work(sys.argv[1]))

@@ -95,7 +95,7 @@ cdef class BaseCaller:
     cdef object thread  # or greenlet; asking for the running loop costs a system call before Python 3.12
 
     calls = _reference_class = _call_from_elsewhere = _inherit = _change_name = _wait_for_owner = _connect = abstract
-    _check_format = _error_of = _retry = _raise = abstract
+    _error_of = _retry = _raise = abstract
 
     def __init__(self, str name, table, dict peers_by_worker, extensions):
         self._name, self._table, self.peers_by_worker = name, table, peers_by_worker
@@ -247,8 +247,6 @@ cdef class Outgoing(Awaitable):
 
     cdef object send_to(self, BasePeer peer, double now):
         cdef Call call = self.call
-        if self.is_raw or self.reference.idempotency_key is not None or self.outer is not None:
-            self.caller._check_format(call, self.owner.worker)
         call.epoch, call.seconds, call.sent_at = self.owner.epoch, self.deadline - now, now
         if self.method.is_cast:
             peer.tell(call)

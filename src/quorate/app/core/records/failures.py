@@ -24,20 +24,14 @@ _CLASSES: Final[dict[str, type[QuorateError]]] = {
         "Rejected", "RequestTimeout", "Unreachable", "Unsupported",
     )
 }  # fmt: skip
-"""The classes that callers of every version know."""
+"""The classes that travel under their own names."""
 _NAMES: Final[dict[type, str]] = {cls: name for name, cls in _CLASSES.items()} | {
     errors.AccessDenied: "Rejected",
     errors.NotHappened: "Unreachable",  # the store is unavailable, and the caller tries again
     QuorateError: "Indeterminate",
 }
 _SUBCLASSES: Final[dict[str, type[QuorateError]]] = {"NoSuchRun": errors.NoSuchRun, "RunEnded": errors.RunEnded}
-"""These travel as their base class, with their own name in ``raised``, which older callers ignore."""
-_OUTAGE_NAMES: Final = (
-    "ConnectionLost", "Indeterminate", "Moved", "NoQuorum", "NotHappened", "NotLeader", "Overloaded", "RequestTimeout",
-    "Unreachable",
-)  # fmt: skip
-_OPERATOR_NAMES: Final = ("AccessDenied", "LimitExceeded", "Unsupported")
-"""An older worker does not say where an error began, so only its name can be used."""
+"""These travel as their base class, with their own name in ``raised``."""
 
 
 class MovedTo(Moved):
@@ -91,10 +85,7 @@ def decode_error(failure: Failure) -> QuorateError:
     error = CallFailed(failure.message, type=failure.raised, text=failure.text)
     error._declared, error._has_run = failure.declared, failure.has_run
     error.__cause__ = None if failure.cause is None else decode_error(failure.cause)
-    error._is_outage, error._is_prevented = bool(failure.is_outage), failure.is_prevented
-    if failure.is_outage is None:
-        error._is_outage = error.original.type in _OUTAGE_NAMES
-        error._is_prevented = error._is_outage or error.original.type in _OPERATOR_NAMES
+    error._is_outage, error._is_prevented = failure.is_outage, failure.is_prevented
     return error
 
 

@@ -1,9 +1,7 @@
 """The head of a key: its value, the results of recent idempotent calls, and counters for its entries. Pure.
 
-A head is a MessagePack array. Quorate 0.1 reads the first three fields and drops the others when it writes. A head that
-must not lose them therefore begins with the byte 2, which that version refuses to read. Likewise, the byte 3
-protects the later fields from Quorate 0.2, and the byte 4 a journal from Quorate 0.3. ``core/state/commits.pxi``
-encodes heads.
+A head is a MessagePack array, without the last fields if they are not set. If it has the later fields, one of the bytes
+2, 3 and 4 precedes it. ``core/state/commits.pxi`` encodes heads.
 """
 
 from __future__ import annotations

@@ -10,11 +10,11 @@ from typing import Final
 __all__ = ["NO_ADDRESS", "join_route", "split_route"]
 
 NO_ADDRESS: Final = "127.0.0.1:0"
-"""The placeholder address of a worker with ``listen="none"``. Earlier releases connect to it, and fail at once."""
+"""The placeholder address of a worker with ``listen="none"``."""
 
 
 def join_route(address: str, process: str, machine: str = "") -> str:
-    """Return a route. Workers of Quorate 0.6 and earlier have only an address."""
+    """Return a route. Without a process, it is just the address."""
     return f"{address}#{process}#{machine}" if process else address
 
 

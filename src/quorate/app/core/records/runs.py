@@ -11,18 +11,15 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 __all__ = [
-    "BACKLOG", "BLOCKED", "END", "ERASURE", "INPUT", "JOURNAL", "NEXT_OWNER", "RUNNING", "SCHEMA", "TIMER", "VERSION",
+    "BACKLOG", "BLOCKED", "END", "ERASURE", "INPUT", "JOURNAL", "NEXT_OWNER", "SCHEMA", "TIMER", "VERSION",
     "AttemptFailure", "AttemptToken", "Error", "FirstAttempt", "Holder", "JournalEntry", "Kind", "PatchAnchor",
     "Repair", "RunHead", "RunRecord", "Stage", "Status", "erasure_name", "is_erasure", "is_for_next_owner",
 ]  # fmt: skip
 
 SCHEMA: Final = 1
-"""The schema version under which a run's record is stored. Callers of every release can read it."""
+"""The schema version under which a run's record is stored."""
 VERSION: Final = 2
-"""The journal format that an app writes once it has ruled out a return to Quorate 0.3.
-
-In version 1, each entry has its own row, and a run has two reminders.
-"""
+"""The version of a run's record and journal."""
 
 JOURNAL: Final = "journal"
 """The name of the map that holds the journal entries that are not stored in the key's main row."""
@@ -37,8 +34,6 @@ NEXT_OWNER: Final = 0.0
 
 It makes the next owner of the slot load the run. Such a reminder never counts as overdue.
 """
-RUNNING: Final = b"quorate.running"
-"""The name of a second reminder, which a journal of version 1 uses instead of the due time ``NEXT_OWNER``."""
 ERASURE: Final = b"~"
 """The name prefix of the reminder that erases an ended run. The due time follows, so that names sort by time."""
 BACKLOG: Final = b"queue/"
@@ -79,7 +74,7 @@ class AttemptFailure(msgspec.Struct, frozen=True, array_like=True):
     ended: float
     text: str
     worker: str = ""
-    """The worker that made the attempt. Quorate 0.5 ignores this item."""
+    """The worker that made the attempt."""
 
 
 class AttemptToken(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -89,7 +84,7 @@ class AttemptToken(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
     session: int
     token: str
     process: str = ""
-    """From format 7 on, the id of the worker's process. If it is empty, the attempt ends with the session."""
+    """The id of the worker's process. If it is empty, the attempt ends with the session."""
 
 
 class FirstAttempt(msgspec.Struct, frozen=True, array_like=True):
@@ -148,7 +143,7 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     runner: AttemptToken | None = None
     """Identifies an attempt in another worker: one that has taken the task, or a former owner of the run."""
     cancels_tasks: bool = False
-    """For a cancel: whether it cancels every asyncio task. If not, it interrupts only open steps and waits (0.3)."""
+    """For a cancel: whether it cancels every asyncio task. See ``workflows/journal/old_rules.py``."""
     resumed: float = 0.0
     """The time at which ``resume()`` discarded all outcomes after this entry, or 0. The run's clock jumps to it."""
     saved_as: str = ""
@@ -260,7 +255,7 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True, gc=False
     is_queued: bool = False
     """Whether the run waits for ``begins`` or for its limit.
 
-    The stored ``status`` is then "running", because callers of older releases cannot read "queued".
+    The stored ``status`` is then "running", and only the status of the run says "queued".
     """
     limit: str = ""
     token: str = ""
@@ -271,7 +266,7 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True, gc=False
     has_results: bool = False
     """Whether a call to this run has stored its result in a separate row. Erasing the run must then hide that row."""
     waits_for_clean_up: bool = False
-    """Whether the run, when it ends, waits for its tasks to clean up. Otherwise it ends as in Quorate 0.4."""
+    """Whether the run, when it ends, waits for its tasks to clean up. Only an old run does not."""
     is_cancel_by_deadline: bool = False
     """Whether ``cancel`` was set only by the deadline. If so, ``resume()`` with a new deadline clears it."""
     left_limit_at: int | None = None
@@ -288,10 +283,7 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True, gc=False
     earlier: int = 0
     """How many outcomes of children the run has saved across its restarts; see ``workflows/journal/earlier.py``."""
     format: int = 0
-    """The app's format when this incarnation began, or 0 if that was below 6. The run keeps the rules of that format.
-
-    From 6 on, every cancel of an asyncio task waits for its transactional step, and a repeated ``result()`` asks again.
-    """
+    """The format in which this incarnation began, or 0 for an old one; see ``workflows/journal/old_rules.py``."""
     stage: Stage | None = None
     """Where an open task is; see ``workflows/machine/run.py``. The next three fields are also only for tasks."""
     ticket: int = 0
@@ -301,22 +293,22 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True, gc=False
     lost_at: float = 0.0
     """When the owner last noticed that an attempt's worker was gone. From then on, attempts are watched for crashes."""
     first_attempt: FirstAttempt | None = None
-    """Only for a task of Django that has begun in format 6."""
+    """Only for a task of Django."""
     traceback: str = ""
     """Set while the run is stuck because ``run()`` has raised an error."""
     first_parent: tuple[str, bytes, str, str] | None = None
-    """From format 6 on, the first of the ``parents``: its workflow, id, incarnation and subscription."""
+    """The first of the ``parents``: its workflow, id, incarnation and subscription."""
     enqueued: float | None = None
-    """When the run was enqueued or written to an outbox. Quorate 0.6.0 drops this field if it rewrites the record."""
+    """When the run was enqueued or written to an outbox."""
     holder: Holder | None = None
-    """The process that may be running attempts that the journal does not show, if any. Added in format 7."""
+    """The process that may be running attempts that the journal does not show, if any."""
     row: bytes = b""
-    """From format 7 on, the row of ``enqueue`` or of an outbox that started the run; see delivery/row_starts.py."""
+    """The row of ``enqueue`` or of an outbox that started the run; see delivery/row_starts.py."""
 
 
 def is_for_next_owner(name: bytes, due: float | None) -> bool:
     """Return whether a reminder only serves to make the next owner of the slot load the run."""
-    return name == RUNNING or (name == TIMER and due == NEXT_OWNER)
+    return name == TIMER and due == NEXT_OWNER
 
 
 def erasure_name(due: float) -> bytes:

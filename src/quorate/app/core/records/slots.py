@@ -47,11 +47,11 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     where: tuple[str, ...] = ()
     """Labels that a worker needs to own a slot of the component."""
     jobs: dict[str, Timing] = {}
-    """For the component ``jobs``: the jobs that the worker knows. Workers of Quorate 0.1 announce none."""
+    """For the component ``jobs``: the jobs that the worker knows."""
     indexes: dict[str, int] = {}
     """The version of each index that the worker declares."""
     signals: tuple[str, ...] = ()
-    """For a workflow: the signals that the worker declares. Workers of Quorate 0.4 and earlier announce none."""
+    """For a workflow: the signals that the worker declares."""
     is_standby: bool = False
     """Whether the worker takes slots as a last resort, when no worker has the labels in ``where``."""
     task: TaskOffer | None = None

@@ -45,10 +45,10 @@ __all__ = [
     "encode_message",
 ]
 
-VERSION: Final = 1
+VERSION: Final = 2
 """Receivers ignore further fields at the end of a message, so adding one needs no new version."""
 PING: Final = ""
-"""The method of a call that only asks for a sign of life. Workers of every version refuse it at once."""
+"""The method of a call that only asks for a sign of life. Workers refuse it at once."""
 ADMIN: Final = ".admin"
 """The method of a call whose argument is one of the requests in ``admin/requests.py``."""
 STEP: Final = b"step"
@@ -56,7 +56,7 @@ STEP: Final = b"step"
 ROW: Final = b"row"
 """The ``message`` of a call with which a relay starts a run directly from a row of ``enqueue`` or of an outbox.
 
-``digest`` identifies the row. Added in format 7.
+``digest`` identifies the row.
 """
 CREDITS: Final = 16
 """How many values of a stream are sent before its caller has requested more."""
@@ -68,7 +68,7 @@ class Challenge(msgspec.Struct, array_like=True, gc=False, tag=0, frozen=True):
     version: int
     nonce: bytes
     stamp: bytes = b""
-    """The worker's next stamp; see ``transport/stamps.py``. Empty for workers of Quorate 0.6 and earlier."""
+    """The worker's next stamp; see ``transport/stamps.py``."""
 
 
 class Hello(msgspec.Struct, array_like=True, gc=False, tag=1, frozen=True):
@@ -97,7 +97,7 @@ class Extra(msgspec.Struct, array_like=True, gc=False):
     skip: bool = False
     """The sender gives up on the message. The reply says whether it never took effect; it cannot do so later."""
     after: int = 0
-    """The message may run only if the one with this sequence number has. Only for workers with ``orders_messages``."""
+    """The message may run only if the one with this sequence number has."""
     inherited: int = 0
     """How many messages of this batch, from this one on, may have been running when a worker died."""
     still_open: tuple[int, ...] = ()
@@ -105,7 +105,7 @@ class Extra(msgspec.Struct, array_like=True, gc=False):
     request_digest: bytes = b""
     """See :class:`CallId` for these three."""
     sender: tuple[str, Slot, bytes] | None = None
-    """The component, slot and key that have sent the message, if the app releases receipts."""
+    """The component, slot and key that have sent the message."""
     shape: bytes = b""
     """See :class:`CallId`."""
 
@@ -157,9 +157,9 @@ class Failure(msgspec.Struct, array_like=True, gc=False, tag=4, frozen=True):
     cause: Failure | None = None
     has_run: bool = True
     is_open: bool = False
-    is_outage: bool | None = None
+    is_outage: bool = False
     is_prevented: bool = False
-    """See :class:`CallFailed` for these two. Workers before Quorate 0.3 send neither."""
+    """See :class:`CallFailed` for these two."""
     is_too_late: bool = False
     """See :class:`Overloaded`."""
 
@@ -195,7 +195,7 @@ class Publish(msgspec.Struct, array_like=True, gc=False, tag=8):
 
 class HandOver(msgspec.Struct, array_like=True, gc=False, tag=9):
     """The sender has closed these slots, and the receiver replaces their claims by its own. The ``Reply`` has the new
-    epochs, and 0 for each slot that the receiver did not take. Only for workers with ``takes_over``."""
+    epochs, and 0 for each slot that the receiver did not take."""
 
     id: int
     slots: tuple[tuple[str, Slot, int], ...]

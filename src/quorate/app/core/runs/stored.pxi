@@ -31,7 +31,7 @@ cdef inline bint awaits_erasure(RunRecord record) except -1:
 cdef inline object due_time(RunRecord record):
     if record is None:
         return None
-    return NEXT_OWNER if record.version != 1 and needs_owner(record) else record.timer
+    return NEXT_OWNER if needs_owner(record) else record.timer
 
 
 cdef bint leaves_result_row() except -1:
@@ -95,10 +95,7 @@ cdef class BaseStoredRun:
         due = due_time(record)
         if due or due != due_time(old):  # rewrite even an unchanged time: its reminder may have just been delivered
             changes.add(reminder(TIMER, due))
-        if record.version == 1:
-            if needs_owner(record) != needs_owner(old):
-                changes.add(reminder(RUNNING_REMINDER, self._clock.now() if needs_owner(record) else None))
-        elif awaits_erasure(record) and not awaits_erasure(old):
+        if awaits_erasure(record) and not awaits_erasure(old):
             erase_at = record.ended + self.retention(record.status)
             changes.add(reminder(ERASURE_NAME(erase_at // 1), erase_at))
         self.record = record
@@ -120,7 +117,6 @@ cdef class BaseStoredRun:
         cdef tuple items
         if (
             (is_end or (not has_rows and (entry.position or name == INPUT_NAME)))
-            and <int>self.record.version > 1
             and (key.transaction is None or key.transaction is changes)
             and len(entry.value) <= SHORT_ENTRY_BYTES_MAX
         ):

@@ -90,7 +90,8 @@ cdef object keep_result(BaseStateView state, Changes changes, CallId call_id, ob
             return None
     results = results_with(head, result, call_id, now)
     if not fit(state, changes, results, value):
-        return state._spill(changes, result, results, now)
+        state._spill(changes, result, now)
+        return None
     changes.fields["results"] = results
     if 0 < <double>head.spilled_until < now:
         changes.fields["spilled_until"] = 0.0

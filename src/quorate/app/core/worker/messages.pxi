@@ -37,9 +37,8 @@ cdef class BaseIncomingMessage(BaseInvocation):
 
     cpdef object _find_earlier(self, BaseStateView state):
         if self.method.tolerates_duplicates and self.extra.sender is not None and not self.extra.after:
-            self.needs_no_receipt = state.key.slot.storage.formats.may_omit_receipts
-            if self.needs_no_receipt:
-                return None
+            self.needs_no_receipt = True
+            return None
         self._releases = state.key.releases
         cdef Entry entry = state.key.in_memory("received", self._pair)
         cdef Receipt last

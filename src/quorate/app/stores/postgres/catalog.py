@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 import msgspec
 
 from quorate.app.core.entropy import random_id
+from quorate.app.core.records.format import marked, unmarked
 from quorate.app.core.records.slots import Declaration
 from quorate.app.stores.postgres.schema import CREATE, REWRITE, TABLES, UPGRADE, UPGRADES, VERSION
 from quorate.app.stores.postgres.store import PostgresStore
@@ -158,7 +159,8 @@ class Catalog:
         while await self._has_tables() and (rows := await self._database.fetch(_FIND, self.app)):
             [(*fields, components, has_standby, server)] = rows
             if not has_standby or await Standby(self._database).confirm() == server:
-                return Registration._make((*fields, msgspec.json.decode(components, type=dict[str, Declaration])))
+                stored = msgspec.json.decode(components, type=dict[str, Declaration])
+                return Registration._make((*fields, {name: unmarked(one) for name, one in stored.items()}))
         return None
 
     async def register(self) -> Registration:
@@ -194,24 +196,8 @@ class Catalog:
         await self._database.fetch(
             f"UPDATE {{schema}}.quorate_apps SET components = $3, is_complete = true {_DURABLY} "
             "WHERE name = $1 AND cluster = $2",
-            self.app, cluster, msgspec.json.encode(components).decode(),
+            self.app, cluster, msgspec.json.encode({name: marked(one) for name, one in components.items()}).decode(),
         )  # fmt: skip
-
-    async def mark(self, cluster: str, markers: Sequence[str]) -> None:
-        """Record the app's format, so that older workers are refused even after a new cluster adopts this database.
-
-        This appends the missing ``markers`` to each component's ``kind``; see ``MARKERS`` in ``placement/table.py``.
-        """
-        missing = "ARRAY(SELECT marker FROM unnest($3::text[]) marker WHERE strpos(value ->> 'kind', marker) = 0)"
-        kind = f"(value ->> 'kind') || array_to_string({missing}, '')"
-        marked = f"jsonb_object_agg(key, value || jsonb_build_object('kind', {kind}))"
-        is_changed = await self._database.fetch(
-            f"UPDATE {{schema}}.quorate_apps SET components = coalesce((SELECT {marked} FROM jsonb_each(components)), "
-            f"components) {_DURABLY} WHERE name = $1 AND cluster = $2 AND strpos(components::text, $4) = 0 RETURNING 1",
-            self.app, cluster, markers, markers[-1],
-        )  # fmt: skip
-        if not is_changed:  # a synchronous standby may lack an earlier attempt
-            await Standby(self._database).confirm()
 
     async def highest_epoch(self, registration: Registration) -> int:
         """Return the highest epoch at which a slot was taken, or 0."""

@@ -80,7 +80,7 @@ END $$
 class Continuity:
     """Runs the statements of one store, and detects when the database server is restarted or replaced.
 
-    Until :meth:`attach` or the first write, the statements also work on tables that Quorate 0.2.0 created.
+    Until :meth:`attach` or the first write, the statements also work on tables that have had no upgrade.
     """
 
     def __init__(self, database: Database, app: int, cluster: str) -> None:

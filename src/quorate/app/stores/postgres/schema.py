@@ -1,7 +1,7 @@
 """The tables of a store, and the functions through which workers use them. docs/internals/state.md describes both.
 
-Workers of Quorate 0.2.0 refuse any ``VERSION`` but 1, and use its columns and signatures. A change that keeps those is
-an *upgrade*: it raises ``UPGRADES``, and extends ``UPGRADE``.
+Workers refuse another ``VERSION``. A change that keeps the columns and signatures of the present one is an
+*upgrade*: it raises ``UPGRADES``, and extends ``UPGRADE``.
 """
 
 from __future__ import annotations
@@ -457,7 +457,7 @@ _UPGRADE_ONCE: Final = f"""
 """
 
 UPGRADE: Final = " ".join(exclusively(_UPGRADE_ONCE).split())
-"""One statement that upgrades the tables of Quorate 0.2.0. It locks none of them, so workers keep running."""
+"""One statement that upgrades tables that have had no upgrade. It locks none of them, so workers keep running."""
 
 REWRITE: Final = exclusively(f"{_CHECK}{_READS}{_WRITES}{_UPGRADE_ONCE}{_UPGRADED}{indexes.ROUTINES}")
 """One statement that makes the functions of a renamed schema use its new name."""

@@ -11,7 +11,6 @@ import msgspec
 
 from quorate.aio import Client
 from quorate.app.calling.caller import Caller
-from quorate.app.core import rules
 from quorate.app.health.status import QueueLoad, WorkCount
 from quorate.app.placement.table import Table, Worker
 from quorate.app.runtime.environment import Environment
@@ -67,7 +66,7 @@ class WorkerCounts:
 
     async def read_loads(self) -> list[QueueLoad]:
         """Return the queues for the metrics. Only the worker that counts gets their tasks. Raises a call's errors."""
-        if not rules.QUEUES.holds_in(self._table.format) or not (counters := counters_of(self._table)):
+        if not (counters := counters_of(self._table)):
             return []
         if counters[0].name == self._worker_name():
             overview = await self._counter.answer(CountQueues())

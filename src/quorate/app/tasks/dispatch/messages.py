@@ -80,7 +80,7 @@ class Nudge(msgspec.Struct, tag=True):
     queue: str
     waiting: list[str]
     hurried: str = ""
-    """A task whose starts the worker must not hold; see ``held_starts.py``. A worker of Quorate 0.9 ignores this."""
+    """A task whose starts the worker must not hold; see ``held_starts.py``."""
 
 
 QueueRequest: TypeAlias = Poll | Nudge

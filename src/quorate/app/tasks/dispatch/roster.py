@@ -35,9 +35,7 @@ class Roster:
                 self.queues.setdefault(task, {})[offer.task.queue] = None
         self.members: Final = table.workers_with_tasks
         """The workers that have tasks. Each can dispatch any queue, because that needs no code of the app."""
-        # A worker of Quorate 0.7 ignores stall marks. Beside one, all others do too, so that they agree with it.
-        self._heeds_stalls = all(map(operator.attrgetter("heeds_stalls"), self.members))
-        self._marked = {one.name for one in self.members if self._heeds_stalls and one.name in table.stall_marks}
+        self._marked = {one.name for one in self.members if one.name in table.stall_marks}
 
     def dispatcher_of(self, queue: str) -> Worker:
         """Return the dispatcher of a queue. This is rendezvous hashing, so most changes of workers do not move it."""
@@ -45,13 +43,13 @@ class Roster:
 
     def deputy_of(self, relay_worker: str) -> str | None:
         """Return the name of the worker that covers for the relay's worker; see ``intake/deputy.py``."""
-        others = [worker for worker in self.members if worker.heeds_stalls and worker.name != relay_worker]
+        others = [worker for worker in self.members if worker.name != relay_worker]
         return self._choose(others, "").name if others else None
 
     def may_mark(self, author: str, worker: str) -> bool:
         """Return whether one worker may give another a stall mark; see ``stall_marks.py``."""
         has_room = len(self._marked) < len(self.members) // 2
-        return self._heeds_stalls and has_room and self._marked.isdisjoint((author, worker))
+        return has_room and self._marked.isdisjoint((author, worker))
 
     def _choose(self, workers: Sequence[Worker], queue: str) -> Worker:
         weights = [xxhash.xxh3_64_intdigest(f"{queue}/{worker.name}".encode()) for worker in workers]

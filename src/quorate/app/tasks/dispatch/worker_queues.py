@@ -12,7 +12,6 @@ from typing import Final, Literal, final
 
 from quorate.aio import Client, Session
 from quorate.app.calling.caller import Caller
-from quorate.app.core import rules
 from quorate.app.core.records.slots import TaskOffer
 from quorate.app.limits.client import LimitClients, PermitClient
 from quorate.app.model.threads import StepThreads
@@ -69,7 +68,6 @@ class WorkerQueues:
         environment = self._environment = host.environment
         self.pending = pending
         self.offers: Final = {program.name: _describe_task(program) for program in tasks}
-        self.was_finalized = False
         self.pings: Final = Pings(environment.tasks, watcher.table, caller)
         self._state: Literal["open", "stopping", "closed"] = "open"
         self._watcher, self._table = watcher, watcher.table
@@ -168,9 +166,6 @@ class WorkerQueues:
             return
         self._seen_changes = table.roster_changes
         self._stall_marks.follow_table()
-        if not rules.QUEUES.holds_in(table.format):
-            return
-        self.was_finalized |= rules.QUEUES.holds_in(table.finalized_format)
         roster = self._roster = Roster(table)
         worker = table.workers.get(self._worker_name())
         self._admission.allow(
@@ -275,14 +270,10 @@ class WorkerQueues:
             link.starts.release(task)
 
     def _can_hold(self, task: str) -> bool:
-        """Return whether each worker that may execute a task owns slots of it. Any other would be left idle.
-
-        A worker of Quorate 0.9 rules holding out too, because a cancel from its command or console hurries no task.
-        """
+        """Return whether each worker that may execute a task owns slots of it. Any other would be left idle."""
         table, members = self._table, self._roster.members
         owners = {claim.worker for claim in table.claims.get(task, {}).values()}
-        is_spread = all(one.name in owners or not may_execute(table, one, task) for one in members)
-        return is_spread and all(one.knows_lease_moves for one in members)  # which Quorate 0.9 does not
+        return all(one.name in owners or not may_execute(table, one, task) for one in members)
 
     def adopt(self, token: str) -> TaskPermit | None:
         """See :class:`PermitSource`."""

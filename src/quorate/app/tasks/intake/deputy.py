@@ -22,7 +22,6 @@ from typing import Final, cast, final
 
 from quorate.api.watch import POLL_SECONDS, WatchedHistory
 from quorate.app.calling.caller import Caller
-from quorate.app.core import rules
 from quorate.app.core.records.slots import Claim
 from quorate.app.delivery.relay_state import RelayState
 from quorate.app.delivery.row_starts import RowSources
@@ -89,7 +88,7 @@ class RelayDeputy:
             return
         self._seen_table = state
         is_deputy = claim is not None and Roster(table).deputy_of(claim.worker) == self._worker_name()
-        self._set_claim(claim if is_deputy and rules.RELAY_DEPUTIES.holds_in(table.finalized_format) else None)
+        self._set_claim(claim if is_deputy else None)
 
     def _set_claim(self, claim: Claim | None) -> None:
         if claim != self._claim:

@@ -132,7 +132,7 @@ class PendingStarts:
                 del self._checks[task]
 
     async def _may_be_message(self, task: str, key: bytes) -> bool:
-        """Return whether the relay may have a stored message for a run: before ``finalize``, or after a failure."""
+        """Return whether the relay may have a stored message for a run, as after a failure."""
         if RELAY not in self._table.declarations:  # the table may be behind
             return await self._client.get(COMPONENTS + RELAY) is not None
         return bool(await self._sources.find_receivers(RELAY, task, [key]))

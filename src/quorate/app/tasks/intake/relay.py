@@ -19,7 +19,6 @@ import msgspec
 from quorate.aio import Client
 from quorate.api import op
 from quorate.api.watch import POLL_SECONDS, WatchedHistory
-from quorate.app.core import rules
 from quorate.app.core.batches import in_batches
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.slots import Declaration, claim_key
@@ -187,9 +186,7 @@ class IncomingRelay(Relay):
         """See :class:`RowFilter`."""
         if obstacle := self.incoming.find_obstacle(task):
             self._found_obstacles[task] = obstacle
-        needs_messages = not rules.DIRECT_STARTS.holds_in(self._key.slot.storage.formats.format)
-        is_full = needs_messages and self._in_flight.totals[task] >= TASK_MESSAGES_MAX
-        return not (obstacle or is_full or self._is_saturated(task))
+        return not (obstacle or self._is_saturated(task))
 
     def has_many_failures(self, task: str) -> bool:
         """See :class:`RowFilter`."""
@@ -223,7 +220,7 @@ class IncomingRelay(Relay):
             if row.message.error or counts[row.message.component] < TASK_MESSAGES_MAX:
                 counts[row.message.component] += not row.message.error
                 fitting.append(row)
-            elif rules.DIRECT_STARTS.holds_in(self._key.slot.storage.formats.format):
+            else:
                 self._skipped_rows.add(cast(bytes, row.id))
         await super()._store_messages(fitting)
 

@@ -3,15 +3,15 @@
 ::
 
     incoming/<task>/p<rank><group>/<time><number><random>      an IncomingRow
-    incoming/<task>/<time><number><random>                     the same, as Quorate 0.6 names it
+    incoming/<task>/<time><number><random>                     the same, as an old caller may name it
 
 All parts are in hex. A higher priority has a lower rank, the group is a hash or empty, and the time is in microseconds.
 Each of the two forms is a *section* of a task's rows. The rows of one priority are a *level*, and those of one group in
-a level are a *lane*. A section of Quorate 0.6 is a single level and lane.
+a level are a *lane*. A section of the second form is a single level and lane.
 
 A write has the condition that the row ``live/incoming`` exists. The first write of an app creates that row, after it
-has checked the app's format. Workers watch it, and host the relay only from then on. So an app that never enqueues pays
-nothing, and a process that does has nothing to remember or to watch.
+has checked that the app has queues. Workers watch it, and host the relay only from then on. So an app that never
+enqueues pays nothing, and a process that does has nothing to remember or to watch.
 """
 
 from __future__ import annotations
@@ -26,15 +26,14 @@ import xxhash
 
 from quorate.api import op
 from quorate.api.core import Core
-from quorate.app.core import rules
 from quorate.app.core._core import run_value_max
 from quorate.app.delivery.relay import OVERHEAD_BYTES_MAX
 from quorate.app.limits.records import PRIORITY_MAX
-from quorate.app.placement.table import COMPONENTS, HAS_INCOMING, SECRET, WORKERS, Table
+from quorate.app.placement.table import HAS_INCOMING, SECRET, WORKERS, Table
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
-from quorate.errors import LimitExceeded, QuorateError, Unsupported, never_supported
+from quorate.errors import LimitExceeded, QuorateError, never_supported
 from quorate.store import commands
 
 __all__ = [
@@ -181,16 +180,10 @@ def _transactions(core: Core, rows: Rows) -> Iterator[list[bytes]]:
 
 
 def _allow_incoming_rows(core: Core, task: str, timeout: float | None) -> Flow[None]:
-    """Create the row ``live/incoming``. Raises Unsupported if the app has no queues yet, or cannot have them."""
-    table, app = Table(), core.prefix.decode(errors="replace").split("/")[-2]
-    for prefix in (COMPONENTS, WORKERS):
-        for row in (yield from core.range("", "", prefix, 1, "linearizable", timeout)):
-            table.put(row.key, row.value, row.create_revision, row.mod_revision, row.session)
-    if table.declarations and not rules.QUEUES.holds_in(table.format):
-        raise Unsupported(
-            f"{task}.enqueue() needs an app that is finalized for Quorate 0.6: upgrade all workers, and run "
-            f"`quorate app finalize {app}`"
-        )
+    """Create the row ``live/incoming``. Raises Unsupported if the app cannot have queues."""
+    table = Table()
+    for row in (yield from core.range("", "", WORKERS, 1, "linearizable", timeout)):
+        table.put(row.key, row.value, row.create_revision, row.mod_revision, row.session)
     if any(name == task and offer.task is None for name, offer in table.offers()):
         raise never_supported(f"{task}.enqueue() needs a store with indexes: give it the methods of q.IndexStore")
     # Commands recognize an app by its secret, which does not exist if no worker has ever run.

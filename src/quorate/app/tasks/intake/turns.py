@@ -126,7 +126,7 @@ class FairRowReader:
             is_whole_pass |= not page.more
 
     async def _read_new_section(self, task: str) -> list[KeyValue]:
-        """After reading a task's section of Quorate 0.6, return the next rows of its section with new-style names.
+        """After reading a task's section with old-style names, return the next rows of its other section.
 
         Both sections have to share a turn. Otherwise the old rows would use up all starts that the task is allowed.
         """

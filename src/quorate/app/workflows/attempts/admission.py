@@ -51,9 +51,6 @@ class PermitSource(Protocol):
     """The queues of one worker."""
 
     pending: StartWaiter
-    was_finalized: bool
-    """Whether this worker has seen the app finalized for queues. An older worker that joins later has none of its
-    tasks. So they keep their backlog, without which their owner would execute them even if it lacks their labels."""
 
     def is_room_in_doubt(self) -> bool:
         """Return whether a start has to await :meth:`check_room`."""

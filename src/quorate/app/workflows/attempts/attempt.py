@@ -457,15 +457,12 @@ class Attempt(AttemptResult):
         """
         site = self._site
         if self.step.method.uses_thread:
-            had_queues = site.engine.has_queues
             try:
                 await site.engine.step_pools[site.program].acquire(self.step.name)
             except Obstacle as obstacle:
                 self._record_prevented_attempt(obstacle)
                 return False
             self._acquired_pool = site.engine.step_pools[site.program]
-            if not had_queues and site.program.queued is not None and site.engine.has_queues:
-                return False  # the app was finalized during the wait, so the task joins its queue
         if site.engine.is_stopping or (self._needs_crash_trial() and not await self._begin_crash_trial()):
             return False
         if not site.engine.is_alive():  # another worker may have the step already

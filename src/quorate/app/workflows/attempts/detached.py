@@ -17,7 +17,6 @@ from quorate.app.core._core import Deadlines
 from quorate.app.core.records.runs import AttemptToken, Holder, JournalEntry
 from quorate.app.core.records.setbacks import AnySetback
 from quorate.app.workflows.machine.events import AttemptResult
-from quorate.app.workflows.machine.steps import decide_setback
 from quorate.app.workflows.replay.replay import Fault
 
 __all__ = [
@@ -65,16 +64,12 @@ class Collect(msgspec.Struct, tag=True):
 
     token: str
     cancel: bool = False
-    takes_setback: bool = False
-    """Whether the owner decides what follows a failure. An owner of Quorate 0.5 expects that decision in the entry."""
 
 
 class Forget(msgspec.Struct, tag=True):
     """Request to forget attempts, because their results are stored or their runs have ended."""
 
-    token: str
-    others: list[str] = []
-    """Further tokens, which Quorate 0.5 would ignore."""
+    tokens: list[str]
 
 
 class Collected(msgspec.Struct):
@@ -205,11 +200,7 @@ class DetachedAttempts:
         if not attempt.task.done():
             return Collected(is_running=True, warning=attempt.warning)
         fault = None if attempt.fault is None else (attempt.fault.reason, attempt.fault.line)
-        entry, setback = attempt.entry if attempt.has_result else None, attempt.setback
-        if entry is not None and setback is not None and not request.takes_setback:
-            reason = decide_setback(entry := msgspec.structs.replace(entry), setback, setback.at)
-            return Collected(False, entry, (reason, entry.line) if reason else fault)
-        return Collected(False, entry, fault, setback=setback)
+        return Collected(False, attempt.entry if attempt.has_result else None, fault, setback=attempt.setback)
 
     def forget(self, token: str) -> None:
         """Remove an attempt, and interrupt it if it is running."""

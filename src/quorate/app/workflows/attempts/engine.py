@@ -9,7 +9,6 @@ from collections.abc import Callable, Container, Coroutine, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from quorate.app.calling.caller import Caller
-from quorate.app.core import rules
 from quorate.app.core._core import new_message_id, start_eagerly
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.failures import RecentCalls
@@ -122,7 +121,6 @@ class Engine:
         self.definitions: Final = host.definitions
         self.is_alive = host.is_alive
         self.worker_name = worker_name
-        self.formats = host.storage.formats
         self._runs_to_advance: list[BusyRun] = []
         self._task_context = host.environment.tasks.new_context()
         dispatcher.scheduler.register(self.retention)
@@ -130,14 +128,9 @@ class Engine:
             program.check_types()
 
     @property
-    def format(self) -> int:
-        """The format for which the app is finalized, or 0. Runs must not store anything that needs a later one."""
-        return self.formats.format
-
-    @property
     def has_queues(self) -> bool:
         """Whether tasks wait in the backlog."""
-        return self.queues is not None and (self.queues.was_finalized or rules.QUEUES.holds_in(self.formats.format))
+        return self.queues is not None
 
     def new_ticket(self) -> int:
         """Return a rising number. It follows the system's clock, so it orders tasks while a test's clock stands."""
@@ -146,7 +139,7 @@ class Engine:
 
     def new_holder(self) -> Holder | None:
         """See :class:`Surroundings`."""
-        if not self.process or not rules.ATTEMPTS_OUTLAST_SESSIONS.holds_in(self.formats.format):
+        if not self.process:
             return None
         self._last_holder_number += 1
         return self.process, self._last_holder_number
@@ -195,19 +188,15 @@ class Engine:
 
     @property
     def can_hand_over(self) -> bool:
-        """Whether an attempt may continue here after its run moves. Every worker must be able to fetch its result."""
-        workers = self.table.workers
-        return self.worker_name() in workers and all(
-            rules.ATTEMPTS_OUTLAST_MOVES.holds_in(worker.format) for worker in workers.values()
-        )
+        """Whether an attempt may continue here after its run moves."""
+        return self.worker_name() in self.table.workers
 
     def new_token(self, holder: Holder | None = None, step: str = "") -> AttemptToken:
         """Return a token for an attempt in this worker. If it has a holder, pass that and its step's key."""
         name = self.worker_name()
-        outlasts_session = holder is not None or rules.ATTEMPTS_OUTLAST_SESSIONS.holds_in(self.formats.format)
         session = self.table.workers[name].session if name in self.table.workers else 0
         token = random_id(12) if holder is None else token_of(holder, step)
-        return AttemptToken(name, session, token, self.process if outlasts_session else "")
+        return AttemptToken(name, session, token, self.process)
 
     def direct_permits(self, program: Program) -> DirectPermits:
         """Return the requests with which the new runs of a workflow ask its limit for a free permit."""

@@ -21,7 +21,6 @@ from typing import Final, final
 
 import msgspec
 
-from quorate.app.core import rules
 from quorate.app.core.cancel_scope import CancelScope
 from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.core.records.wire import ADMIN, Call, Reply
@@ -116,7 +115,7 @@ class RemoteAttempt(AttemptResult):
             self.setback = msgspec.structs.replace(self.setback, at=self.setback.at - offset)
 
     async def _request_result(self) -> Collected:
-        request = Collect(self._attempt_token.token, self._is_abandoned, takes_setback=True)
+        request = Collect(self._attempt_token.token, self._is_abandoned)
         with self._request_scope:
             with contextlib.suppress(QuorateError):
                 reply = await _ask_worker(self._engine, self._attempt_token.worker, request)
@@ -180,11 +179,10 @@ async def _send_tokens_to_forget(engine: Engine, name: str) -> None:
     """Send the tokens that are waiting for a worker. Those that come up during a request share the next one."""
     tokens = engine.detached.tokens_to_forget[name]
     try:
-        while tokens and (worker := engine.table.workers.get(name)) is not None:
-            count = FORGOTTEN_AT_ONCE if rules.BATCHED_FORGET.holds_in(worker.format) else 1
-            first, *others = tokens[:count]
-            del tokens[:count]
+        while tokens and name in engine.table.workers:
+            forgotten = tokens[:FORGOTTEN_AT_ONCE]
+            del tokens[:FORGOTTEN_AT_ONCE]
             with contextlib.suppress(QuorateError):  # that worker then drops them after RESULT_RETENTION_SECONDS
-                await _ask_worker(engine, name, Forget(first, others))
+                await _ask_worker(engine, name, Forget(forgotten))
     finally:
         del engine.detached.tokens_to_forget[name]

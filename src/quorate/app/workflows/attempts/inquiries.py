@@ -59,6 +59,6 @@ class Inquiries:
         if origin.runner.process:
             interest: Interest = await run.interest_in(origin.step, origin.runner.token, origin.holder)
             return interest
-        # The owner may be a worker of Quorate 0.6, which answers only for tasks.
+        # This attempt ends with its session. Only the owner of a task can tell that it is unwanted before then.
         is_awaited = "awaits_attempt" not in definition.methods or await run.awaits_attempt(origin.runner)
         return "awaited" if is_awaited else "unwanted"

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Container, Iterator
 from typing import Final, TypeAlias, final
 
-from quorate.app.core.records.runs import RUNNING, TIMER, JournalEntry, RunRecord
+from quorate.app.core.records.runs import TIMER, JournalEntry, RunRecord
 from quorate.app.core.records.slots import SlotId
 from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.reminders import LIMIT_SECONDS
@@ -95,8 +95,7 @@ class Parking:
         def on_load_ended(outcome: asyncio.Future[QuorateError | None] | None) -> None:
             self._runs_being_loaded.discard((owned, key))
             if (outcome is None or outcome.result() is not None) and not owned.closing:
-                for name in (RUNNING, TIMER):
-                    self._dispatcher.take(self._dispatcher.scheduler.find(owned, key, "reminder", name))
+                self._dispatcher.take(self._dispatcher.scheduler.find(owned, key, "reminder", TIMER))
 
         if (owned, key) not in self._runs_being_loaded:
             self._runs_being_loaded.add((owned, key))

@@ -18,7 +18,6 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, Protocol, final
 
-from quorate.app.core import rules
 from quorate.app.core._core import Step
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.limits.client import Ticket
@@ -181,10 +180,6 @@ class StepTransaction:
     async def _record_mark_in_journal(self) -> str:
         """Note in the step's journal entry that it has a row in ``quorate_marks``. Return "", or why that failed."""
         site, attempt = self._site, self._attempt
-        try:
-            await site.engine.formats.require_format("transaction=", rules.TRANSACTIONAL_STEPS)
-        except QuorateError as error:
-            return str(error)
         if not attempt.is_interrupted:
             attempt.entry.mark, attempt.entry.digest = (self._database, self.mark.step), attempt.step.digest
             try:

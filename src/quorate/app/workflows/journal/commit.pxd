@@ -3,7 +3,7 @@ cimport cython
 
 @cython.final
 cdef class RunCommit:
-    cdef public bint erases, clears_journal
+    cdef public bint clears_journal
     cdef public object record, freed_permit
     cdef public list entries
     cdef public tuple cleared, replaced, rows, reminders, messages

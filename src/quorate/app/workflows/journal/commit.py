@@ -35,19 +35,17 @@ class RunCommit:
     """Changes to a run that become durable together. They are applied in the order of the constructor's parameters."""
 
     __slots__ = (
-        "cleared", "clears_journal", "entries", "erases", "freed_permit", "messages", "record", "reminders", "replaced",
+        "cleared", "clears_journal", "entries", "freed_permit", "messages", "record", "reminders", "replaced",
         "rows",
     )  # fmt: skip
 
     def __init__(
-        self, *, erases: bool = False, clears_journal: bool = False, cleared: tuple[str, ...] = (),
+        self, *, clears_journal: bool = False, cleared: tuple[str, ...] = (),
         record: RunRecord | None = None, replaced: tuple[tuple[str, JournalEntry | None], ...] = (),
         entries: list[tuple[str, JournalEntry, bool]] | None = None,
         rows: tuple[tuple[str, str, JournalEntry | Parent | None], ...] = (),
         reminders: tuple[tuple[bytes, float | None], ...] = (), messages: tuple[Message, ...] = (),
     ) -> None:  # fmt: skip
-        self.erases = erases
-        """Whether to erase the whole run. The other fields are then ignored."""
         self.clears_journal = clears_journal
         """Whether to drop all journal entries, and all items that the run has emitted to its outputs."""
         self.cleared = cleared

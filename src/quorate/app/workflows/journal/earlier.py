@@ -11,10 +11,10 @@ from typing import Final
 
 import msgspec
 
-from quorate.app.core import rules
 from quorate.app.core._core import Step
 from quorate.app.core.records.runs import JOURNAL, JournalEntry, RunRecord
 from quorate.app.state.view import StateView
+from quorate.app.workflows.journal import old_rules
 from quorate.app.workflows.journal.commit import RunCommit
 from quorate.app.workflows.journal.records import CHILD, Parent
 
@@ -94,7 +94,7 @@ async def is_outdated(state: StateView, record: RunRecord, key: str, outcome: Jo
 def _places_of_outcome(record: RunRecord, key: str) -> Iterator[tuple[str, str]]:
     """Yield the maps and names that may have an outcome for the ``follow`` call ``key``, newest first."""
     target, _, number = key.rpartition("#")
-    if rules.RESULT_ASKS_AGAIN.holds_in(record.format) and int(number) > 1:
+    if not old_rules.keeps_first_result(record) and int(number) > 1:
         yield JOURNAL, f"{CHILD}{target}#{int(number) - 1}"
     yield from _places_of_earlier_outcome(record, key)
 

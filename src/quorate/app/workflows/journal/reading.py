@@ -8,7 +8,7 @@ from typing import Final, TypeAlias, final
 import msgspec
 
 from quorate.app.core.records.head import Head
-from quorate.app.core.records.runs import JOURNAL, JournalEntry, RunRecord
+from quorate.app.core.records.runs import JOURNAL, VERSION, JournalEntry, RunRecord
 from quorate.app.state.store import Entry, Kind
 from quorate.app.workflows.journal import short_journal
 from quorate.app.workflows.journal.records import CHILD
@@ -31,7 +31,8 @@ _decode: Final = msgspec.msgpack.Decoder(JournalEntry).decode
 
 def has_journal_rows(head: Head, record: RunRecord) -> bool:
     """Return whether a run may have journal entries in rows of their own, and not only in its key's main row."""
-    return record.version == 1 or JOURNAL in (head.generations or ())
+    # A command can read a run before the first worker has converted it; see door/journals.py.
+    return record.version < VERSION or JOURNAL in (head.generations or ())
 
 
 @final

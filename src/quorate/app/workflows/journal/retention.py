@@ -2,8 +2,6 @@
 
 A run that has only its main row (the head), or a few more rows, is deleted by one commit. A larger run is erased like a
 component's key: the commit hides its rows, and background tasks (*sweeps*) delete them later.
-
-Runs with a journal of version 1, the format of Quorate 0.3, are erased by their own reminder instead.
 """
 
 from __future__ import annotations
@@ -255,12 +253,9 @@ class Retention(WorkKind):
         )
         clear_counts = head.generations  # how often each of the key's maps has been cleared
         has_leftovers = head.incarnation or head.spilled_until or (clear_counts and any(clear_counts.values()))
-        # Keep the counters that number the key's messages if a message is still unsent. Also keep them until the app's
-        # format allows deleting receipts, the rows by which receivers detect duplicates: new counters would leave a
-        # second set of receipts behind. Unlike compact() in cleanup/compaction.py, this need not look for failed
-        # messages, because a run never stores any.
-        needs_counters = head.unsent or (head.sent and not state.slot.storage.formats.releases_receipts)
-        if rows is None or has_leftovers or needs_counters:
+        # Keep the counters that number the key's messages if a message is still unsent. Unlike compact() in
+        # cleanup/compaction.py, this need not look for failed messages, because a run never stores any.
+        if rows is None or has_leftovers or head.unsent:
             erasure = Changes(results=remnants)
             erasure.erase(head)
             # Changes.erase() has added a "bundle" row, which starts a search for the key's other reminders to delete

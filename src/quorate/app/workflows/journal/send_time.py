@@ -1,8 +1,8 @@
 """The header in which an outbox's relay tells a new run when the run's outbox row was written.
 
 The time is in a header because middleware and operators must see the method and its arguments as they were sent. The
-run's owner removes the header. An owner of Quorate 0.6.0 passes it on to the run's own messages instead, so the header
-also identifies the run for which it is meant.
+run's owner removes the header. A stored message or run may have inherited it from another run, so the header also
+identifies the run for which it is meant.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Each entry is a MessagePack array that begins with its name. The common kinds of
 
     ["input" or "end", time, value]      the time is nil if it equals the record's ``started`` or ``ended``
     [key, position, ended, microseconds, line, arguments, value, digest]      a step whose first attempt has succeeded
-    [key, entry]                         any other outcome; from format 7 on, also the open step of a task
+    [key, entry]                         any other outcome, or the open step of a task
 
 ``microseconds`` is the duration of the attempt. ``line`` is "file:number", or just the number if the previous step is
 in the same file. ``digest`` is omitted if it can be computed from the arguments. ``core/runs/journal.pxi`` writes these

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from quorate.app.core import rules
 from quorate.app.core._core import BaseStoredRun, Batch, Changes, new_message_id, pack_entry
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.runs import END, INPUT, JOURNAL, VERSION, JournalEntry, RunRecord
@@ -65,7 +64,7 @@ class StoredRun(BaseStoredRun):
     # Reading
 
     async def load(self) -> None:
-        """Read the record. Raises Unsupported if a later version of Quorate has written it."""
+        """Read the record. Raises Unsupported if it has another version."""
         key = self.state.key
         while key.queue:  # a queued commit may be erasing the run
             with contextlib.suppress(QuorateError):
@@ -73,6 +72,11 @@ class StoredRun(BaseStoredRun):
         record: RunRecord | None = await self.state.get(RunRecord, default=None)
         if record is not None and record.version > VERSION:
             raise Unsupported(f"a later version of Quorate has written {key.shown}: run that version on all workers")
+        if record is not None and record.version < VERSION:
+            raise Unsupported(
+                f"{key.shown} has not been converted, as in a database that was restored from before the upgrade: stop "
+                "all workers, and run `quorate app adopt`"
+            )
         if record is not None:
             if self.outputs is not None:
                 await self.outputs.load()
@@ -121,9 +125,6 @@ class StoredRun(BaseStoredRun):
     async def write(self, commit: RunCommit) -> None:
         """Add a commit to the running call's transaction. Without a transaction, write it and wait for the store."""
         try:
-            if commit.erases:
-                await self.state.erase()
-                return
             if not self.can_write(commit):
                 await self.prepare(commit)
             changes = self._build_changes(commit)
@@ -140,8 +141,6 @@ class StoredRun(BaseStoredRun):
 
     def can_write(self, commit: RunCommit) -> bool:
         """Return whether a commit can be written at once, without awaiting :meth:`prepare`."""
-        if commit.messages and not self.state.key.slot.storage.formats.is_ready_for_messages:
-            return False
         return self.is_prepared() and not commit.clears_journal
 
     async def prepare(self, commit: RunCommit) -> None:
@@ -151,8 +150,6 @@ class StoredRun(BaseStoredRun):
         method reloads the key.
         """
         key = self.state.key
-        if commit.messages:
-            await self.state.prepare("self.send()", rules.MESSAGES, is_message=True)
         # Clearing the journal adds a counter to the key's main row. If that row is already large, check that it fits.
         if commit.clears_journal and key.size > key.slot.storage.store.value_max // 2:
             await self.state.prepare(value_bytes=sum(map(len, key.latest.value)) + len(JOURNAL))
@@ -196,7 +193,7 @@ class StoredRun(BaseStoredRun):
         return changes
 
     def _add_task_step(self, changes: Changes, entry: JournalEntry, has_scalars: bool) -> None:
-        """Replace the entry of a task's step. From format 7 on, it is in the head even while it has no outcome.
+        """Replace the entry of a task's step. It is in the head even while it has no outcome.
 
         So a token or a retry leaves no row. But while another call's transaction is open, the head must not change.
         The entry then gets a row, which overrides the one in the head.
@@ -217,7 +214,7 @@ class StoredRun(BaseStoredRun):
     def _may_keep_open_entry(self, changes: Changes) -> bool:
         key = self.state.key
         has_rows = has_journal_rows(key.latest, self.record) or JOURNAL in changes.generations
-        return not has_rows and rules.OPEN_ENTRY_IN_HEAD.holds_in(key.slot.storage.formats.format)
+        return not has_rows
 
     def _update_backlog(self, changes: Changes, old: tuple[bytes, ...], new: tuple[bytes, ...]) -> None:
         for name in (*old, *new):

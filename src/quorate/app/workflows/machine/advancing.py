@@ -142,10 +142,6 @@ def _run(run: RunState) -> None:
         if run.is_task and steps.due and find_unadmitted_step(run) is not None:
             run.wait_for(ASK_FOR_TURN)
             return
-        if steps.due and not run.is_task and run.record.holder is None and run.surroundings.new_holder() is not None:
-            run.phase = "resuming"  # the app has been finalized since the run was loaded, so store a holder first
-            _resume(run)
-            return
         if steps.due and not run.surroundings.is_stopping:
             _start_attempts(run, replay)
         _store_or_wait(run, replay)

@@ -14,10 +14,11 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.app.core import rules
 from quorate.app.core._core import Ending
+from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.runs import END, INPUT, AttemptToken, Error, FirstAttempt, JournalEntry, Stage
 from quorate.app.limits.records import PREFIX, join_run_name
+from quorate.app.workflows.journal import old_rules
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, ReadRows, RunCommit
 from quorate.app.workflows.journal.earlier import keep_earlier_outcomes
 from quorate.app.workflows.journal.records import STEPS_MAX, Parent, identity_of
@@ -37,7 +38,6 @@ __all__ = [
     "end",
     "enqueue",
     "enter_backlog",
-    "erasure_time",
     "find_foreign_step",
     "find_unadmitted_step",
     "is_cancel_due",
@@ -86,11 +86,7 @@ def commit_turn(run: RunState, replay: Replay, turn: Turn) -> None:
         replay.refuse(reason, run.program.first_line)
     if replay.fault is not None and run.is_task and _follow_executor(run, replay, turn.rows):
         return
-    if replay.fault is not None and not (
-        is_cancel_due(run, replay)
-        and rules.CANCEL_DESPITE_BUG.holds_in(run.surroundings.format)
-        and replay.can_cancel_bug()
-    ):
+    if replay.fault is not None and not (is_cancel_due(run, replay) and replay.can_cancel_bug()):
         become_stuck(run, replay.fault)
         return
     if replay.has_new_patches():
@@ -169,7 +165,7 @@ def store_cancel(run: RunState, replay: Replay, *, is_code_behind: bool = False)
     if not run.record.cancel:  # the deadline caused the cancel; delete its reminder, which would cancel again
         run.change(is_cancel_by_deadline=True).reminders += ((DEADLINE, None),)
     run.change(cancel="raised")
-    entry = replay.cancel_entry(run.now, cancels_tasks=rules.CANCEL_REACHES_TASKS.holds_in(run.surroundings.format))
+    entry = replay.cancel_entry(run.now)
     entry.shares_commit = is_code_behind
     _add_outcome(run, "cancel", entry)
 
@@ -184,7 +180,7 @@ def _store_events(run: RunState, replay: Replay, rows: ReadRows) -> None:
         store_cancel(run, replay)
     elif run.waits is not None:
         size_max = run.value_max // 2
-        count_max = run.entries_max // 2 if rules.BATCHED_WAITS.holds_in(run.surroundings.format) else 1
+        count_max = run.entries_max // 2
         outcomes, signal = run.waits.take_events(run.record, rows, run.now, count_max, size_max)
         for key, entry in outcomes:
             _add_outcome(run, key, entry)
@@ -332,7 +328,7 @@ def enter_backlog(run: RunState, stage: Stage, due: float) -> None:
 def begin_to_wait(run: RunState) -> None:
     """Let a run in the backlog wait for a worker."""
     program, limit = run.program, next(iter(run.program.step_limits.values()), None)
-    awaited = "a free worker" if limit is None else f"a place in the limit {limit.name}"  # the text of Quorate 0.5
+    awaited = "a free worker" if limit is None else f"a place in the limit {limit.name}"
     wait = JournalEntry("sleep", f"{program.task_step.name}: {awaited}", run.record.due, program.first_line)
     if run.record.stage == "retrying" and run.record.waits:  # operators select tasks by their last error
         wait.failures = run.record.waits[0].failures
@@ -369,13 +365,10 @@ def _return_to_backlog(run: RunState, open_step: OpenStep) -> None:
 
 
 def note_first_attempt(run: RunState, runner: AttemptToken | None) -> None:
-    """Note who gets a task first, if its output lists its attempts. The commit changes the record anyway.
-
-    A run that began before format 6 may have had attempts, and an earlier release may still read it.
-    """
+    """Note who gets a task first, if its output lists its attempts. The commit changes the record anyway."""
     if (
         run.program.task_step.encode_first is not None
-        and rules.FIRST_ATTEMPT_IN_RUN.holds_in(run.record.format)
+        and not old_rules.may_hide_attempts(run.record)
         and run.record.first_attempt is None
     ):
         worker = run.surroundings.worker_name() if runner is None else runner.worker
@@ -443,7 +436,6 @@ def _follow_executor(run: RunState, replay: Replay, rows: ReadRows) -> bool:
 def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
     """Carry out ``restart()``: begin the run again, with a new incarnation id and an empty journal."""
     record, entry = run.record, JournalEntry("input", INPUT, run.now, value=input)
-    format = run.surroundings.format
     commit = run.change(
         incarnation=run.surroundings.new_id(8) + identity_of(record.incarnation),
         earlier=keep_earlier_outcomes(run.write(), record.earlier, rows.children), status="running",
@@ -451,8 +443,7 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
         known_patches=run.program.patches, cancel="requested" if record.cancel == "requested" else "", timer=None,
         waits=(), reason="", line="", traceback="", patch_marks={}, generation=0, repairs=(), left_limit_at=None,
         has_ignored_cancel=record.has_ignored_cancel or record.cancel == "raised",
-        waits_for_clean_up=rules.AWAITED_CLEAN_UP.holds_in(format),
-        format=format if rules.FORMAT_IN_RUN.holds_in(format) else 0,
+        waits_for_clean_up=True, format=FORMAT,
         holder=run.surroundings.new_holder(),
     )  # fmt: skip
     commit.clears_journal = True
@@ -461,11 +452,7 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
         run.actions.append(Warn(_IGNORED_CANCEL))
     run.unload()
     run.is_past_deadline = False  # if run() caught the deadline's cancel and restarted, do not cancel it again
-    if (
-        (record.admitted or record.left_limit_at is not None)
-        and rules.RESTART_QUEUES_AGAIN.holds_in(run.surroundings.format)
-        and must_queue(run)
-    ):
+    if (record.admitted or record.left_limit_at is not None) and must_queue(run):
         enqueue(run, run.now)
     else:
         run.phase, run.outcomes = "starting", [(INPUT, entry)]
@@ -516,7 +503,7 @@ def end(
     run.change(
         status=status, ended=now, reason=reason if error is None else error.message[:500], line=line, waits=(),
         is_waiting=False, parents=parents_left, steps=run.position if run.replay is not None else record.steps,
-        timer=now if parents_left else now + run.program.retention_of(status) if record.version == 1 else None,
+        timer=now if parents_left else None,
         stage=None, ticket=0, due=0, traceback="", holder=None,
     )  # fmt: skip
     run.phase = "failed" if status == "failed" else "ended"
@@ -538,18 +525,6 @@ def drop_steps(run: RunState) -> None:
     run.steps = OpenSteps()
 
 
-def erasure_time(run: RunState) -> float | None:
-    """Return the time at which an ended run with a version 1 journal is erased, or None for any other run.
-
-    Version 1 is the format of Quorate 0.3. A run in that format is erased by its own reminder. ``journal/retention.py``
-    erases runs with later journal versions.
-    """
-    record = run.record
-    if record.version != 1 or record.ended is None:
-        return None
-    return record.ended + run.program.retention_of(record.status)
-
-
 # Messages
 
 
@@ -568,7 +543,7 @@ def notify_parents(run: RunState, parents: Sequence[tuple[str, Parent]], outcome
 
 def send_outcome(run: RunState, parent: Parent, outcome: JournalEntry) -> None:
     """Send the outcome to a parent. A result is final, so the parent needs no receipt to recognize its duplicates."""
-    is_final = outcome.error is None and rules.FINAL_OUTCOMES.holds_in(run.surroundings.format)
+    is_final = outcome.error is None
     arguments, headers = (
         (parent.incarnation, parent.step, outcome),
         None if run.phase == "absent" else run.record.headers,
@@ -588,8 +563,7 @@ def must_queue(run: RunState) -> bool:
 
     A run with a pending cancel need not queue.
     """
-    is_exempt = run.record.cancel == "requested" and rules.CANCEL_SKIPS_QUEUE.holds_in(run.surroundings.format)
-    return run.program.limit is not None and not run.record.limit and not is_exempt
+    return run.program.limit is not None and not run.record.limit and run.record.cancel != "requested"
 
 
 def enqueue(run: RunState, since: float) -> None:
@@ -605,11 +579,7 @@ def enqueue(run: RunState, since: float) -> None:
 
 def must_leave_limit(run: RunState, replay: Replay) -> bool:
     """Return whether ``run()`` has called ``leave_limit()``, and the run still has its permit."""
-    return (
-        replay.left_limit_at is not None
-        and bool(run.record.limit)
-        and rules.LEAVE_LIMIT.holds_in(run.surroundings.format)
-    )
+    return replay.left_limit_at is not None and bool(run.record.limit)
 
 
 def leave_limit(run: RunState) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorate.app.core import rules
 from quorate.app.workflows.journal.commit import WantedRows
 from quorate.app.workflows.machine import happenings, requests  # noqa: F401  # importing them fills DECISIONS
 from quorate.app.workflows.machine.advancing import waits_of
@@ -48,11 +47,7 @@ def wanted_rows(run: RunState) -> WantedRows | None:
     if replay is None or run.phase == "closing":
         return None
     if replay.ending is not None and replay.ending.is_restart:
-        return (
-            WantedRows(children_bytes=max(run.value_max - replay.ending.size, 0))
-            if rules.OUTCOMES_OUTLAST_RESTART.holds_in(run.surroundings.format)
-            else None
-        )
+        return WantedRows(children_bytes=max(run.value_max - replay.ending.size, 0))
     if replay.ending is not None:
         return WantedRows(parents=1) if record.parents and record.first_parent is None else None
     return waits_of(run).wanted_rows(record) if replay.waits else None

@@ -9,11 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
-from quorate.app.core import rules
 from quorate.app.core.records.runs import END, INPUT, JournalEntry, RunRecord
 from quorate.app.values.shapes import has_varying
 from quorate.app.workflows.journal.kept import KEPT, SAVED, find_unused_outcomes, save_outcome
@@ -36,13 +35,6 @@ __all__ = [
 ]  # fmt: skip
 
 Entries: TypeAlias = Mapping[str, JournalEntry]
-
-DISPLACED_STEPS_MAX: Final = 20
-"""The most displaced steps that ``resume()`` without ``from_step`` executes again.
-
-A step is *displaced* if its outcome is still valid, but the resumed run reaches it later or under another key. The
-limit applies only until the app's upgrade to Quorate 0.5 is final. After that, displaced steps reuse their outcomes.
-"""
 
 
 @dataclass
@@ -80,7 +72,7 @@ def check_deadline(run_name: str, record: RunRecord, now: float) -> None:
         )
 
 
-def find_repair_position(run_name: str, entries: Entries, from_step: int | None, *, format: int) -> int:
+def find_repair_position(run_name: str, entries: Entries, from_step: int | None) -> int:
     """Return the position from which ``resume()`` removes outcomes from the journal.
 
     Without ``from_step``, this is the position of the failure that ended the run. :func:`plan_repair` may move it to an
@@ -101,7 +93,7 @@ def find_repair_position(run_name: str, entries: Entries, from_step: int | None,
         entry.position
         for key, entry in outcomes
         if entry.error and entry.error.kind == error.kind
-        and (rules.CHILD_REPAIRS.holds_in(format) if is_child_failure(key, entry) else error.kind == "StepFailed")
+        and (is_child_failure(key, entry) or error.kind == "StepFailed")
         and (entry.position == error.position or (not error.position and shorten(entry.error.message) == error.message))
     ]  # fmt: skip
     if not failure_positions:
@@ -111,7 +103,7 @@ def find_repair_position(run_name: str, entries: Entries, from_step: int | None,
         )
     if error.kind != "StepFailed":
         return failure_positions[-1]
-    # An error stored by Quorate 0.3 has no position, so several steps may match it. Matching steps with no success
+    # A stored error may lack its position, so several steps may match it. Matching steps with no success
     # between them count as having failed together, and the repair begins at the first of them.
     last_success = max(
         (entry.position for _, entry in outcomes if not entry.error and entry.position < failure_positions[-1]),
@@ -121,12 +113,7 @@ def find_repair_position(run_name: str, entries: Entries, from_step: int | None,
 
 
 def find_journal_changes(
-    entries: Entries,
-    from_step: int | None,
-    position: int,
-    create_trial: Callable[[], TrialReplay],
-    *,
-    format: int,
+    entries: Entries, from_step: int | None, position: int, create_trial: Callable[[], TrialReplay]
 ) -> Retries:
     """Return what ``resume()`` does with a journal's entries.
 
@@ -140,14 +127,10 @@ def find_journal_changes(
             if entry.position >= position or (entry.kind in KINDS_WITH_ATTEMPTS and not entry.position)
         }
         return Retries(set(), forgotten | set(find_unused_outcomes(entries)), {}, set())
-    retries = find_retries(entries, position, create_trial, has_children=rules.CHILD_REPAIRS.holds_in(format))
-    if retries is not None and rules.KEPT_DISPLACED_STEPS.holds_in(format):
+    if (retries := find_retries(entries, position, create_trial)) is not None:
         return retries
-    if retries is not None and len(retries.displaced) <= DISPLACED_STEPS_MAX:
-        return retries._replace(forgotten=retries.forgotten | retries.displaced.keys(), displaced={})
-    # The workflow's code does not match the journal, or too many valid steps would run again. So fall back to the
-    # change that repeats no successful step: attempt only the failed and canceled steps again. The run may then become
-    # stuck.
+    # The workflow's code does not match the journal. So fall back to the change that repeats no successful step:
+    # attempt only the failed and canceled steps again. The run may then become stuck.
     reopened = {
         key
         for key, entry in entries.items()
@@ -158,10 +141,7 @@ def find_journal_changes(
 
 
 def find_repeated_starts(entries: Entries, forgotten: set[str], from_step: int | None) -> list[str]:
-    """Return the journal keys of the calls that start children, and that the run makes again after ``resume()``.
-
-    Use this only once the app's upgrade to Quorate 0.5 is finalized.
-    """
+    """Return the journal keys of the calls that start children, and that the run makes again after ``resume()``."""
     starts = [key for key in sorted(forgotten) if is_subscription(entries[key]) and ".start@" in key]
     # Add the starts whose results an earlier resume() stored for reuse, and that run() has not reached since then.
     if from_step is not None:
@@ -171,7 +151,7 @@ def find_repeated_starts(entries: Entries, forgotten: set[str], from_step: int |
 
 
 def plan_repair(
-    record: RunRecord, entries: Entries, create_trial: Callable[[], TrialReplay], *, format: int,
+    record: RunRecord, entries: Entries, create_trial: Callable[[], TrialReplay], *,
     entries_max: int, value_max: int,
 ) -> RepairPlan:  # fmt: skip
     """Return the writes for a run's latest ``resume()``. The run must have no attempt under way.
@@ -179,13 +159,9 @@ def plan_repair(
     ``entries_max`` and ``value_max`` limit the size of each commit.
     """
     repair = record.repairs[-1]
-    retries = find_journal_changes(entries, repair.from_step, repair.position, create_trial, format=format)
+    retries = find_journal_changes(entries, repair.from_step, repair.position, create_trial)
     changed_keys = retries.reopened | retries.forgotten | retries.displaced.keys()
-    starts = (
-        find_repeated_starts(entries, retries.forgotten, repair.from_step)
-        if rules.CHILD_RENEWALS.holds_in(format)
-        else []
-    )
+    starts = find_repeated_starts(entries, retries.forgotten, repair.from_step)
     first_batch = RepairBatch(record_changes={"renewals": record.renewals + 1} if starts else {})
     position = min([repair.position, *(entries[key].position for key in changed_keys if entries[key].position)])
     if position < repair.position:
@@ -196,7 +172,7 @@ def plan_repair(
         first_batch.record_changes["patch_marks"] = {
             name: anchor for name, anchor in record.patch_marks.items() if anchor.position < position
         }
-    if repair.from_step is None or not rules.CHILD_REPAIRS.holds_in(format):
+    if repair.from_step is None:
         children = retries.children
     else:
         # A failed child may have been resumed meanwhile. So ask again for the outcome of each child, except for the

@@ -63,8 +63,7 @@ def plan_commits(run: RunState, entries: Mapping[str, JournalEntry]) -> None:
         return
     batches, items_from, steps_keeping_items, last_key = plan_repair(
         run.record, entries, lambda: run.surroundings.new_trial_replay(run.program, run.id, run.record),
-        format=run.surroundings.format, entries_max=run.entries_max,
-        value_max=run.value_max,
+        entries_max=run.entries_max, value_max=run.value_max,
     )  # fmt: skip
     run.repair = deque(functools.partial(_apply_batch, batch) for batch in batches)
     if run.program.outputs:

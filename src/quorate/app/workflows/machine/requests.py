@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from quorate.app.core import rules
 from quorate.app.core._core import TooLarge
+from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.runs import END, INPUT, VERSION, Error, JournalEntry, Repair, RunRecord
 from quorate.app.limits.records import PREFIX, join_run_name
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, RunCommit
@@ -32,7 +32,6 @@ from quorate.app.workflows.machine.commits import (
     end,
     enqueue,
     enter_backlog,
-    erasure_time,
     leave_backlog,
     leave_limit,
     must_queue,
@@ -201,15 +200,12 @@ def _replace_ended_run(run: RunState, event: Start) -> None:
 def _start(run: RunState, event: Start) -> None:
     _check_size(run, event.input, "the input")
     surroundings, program, now = run.surroundings, run.program, run.now
-    format = surroundings.format
-    creator = event.parent if rules.CHILD_RENEWALS.holds_in(format) else None
     run.record = RunRecord(
-        surroundings.new_id(12), version=VERSION if rules.SHORT_JOURNALS.holds_in(format) else 1, status="running",
+        surroundings.new_id(12), version=VERSION, status="running",
         started=now, digest=event.digest, epoch=run.epoch, headers=event.headers, known_patches=program.patches,
-        shape=event.shape, waits_for_clean_up=rules.AWAITED_CLEAN_UP.holds_in(format),
-        format=format if rules.FORMAT_IN_RUN.holds_in(format) else 0,
+        shape=event.shape, waits_for_clean_up=True, format=FORMAT,
         stage="executing" if event.has_permit else None, holder=surroundings.new_holder(),
-        creator=None if creator is None else identify_start(creator),
+        creator=None if event.parent is None else identify_start(event.parent),
         enqueued=event.options.enqueued if isinstance(event.options, RelayedOptions) else None,
         row=event.options.row if isinstance(event.options, RelayedOptions) else b"",
     )  # fmt: skip
@@ -375,11 +371,10 @@ def _cancel_queued(run: RunState, event: CancelRequest | DeadlinePassed) -> None
     """Cancel a queued run. If it has never begun, it ends at once, without executing ``run()``.
 
     A run that is queued again after ``resume()`` or ``restart()`` may have something to undo. It leaves the queue
-    without a permit, and receives the cancel like a running run. But until the app's upgrade to Quorate 0.5 is
-    finalized, it ends at once instead.
+    without a permit, and receives the cancel like a running run.
     """
     has_begun = run.record.admitted or run.record.repairs
-    if has_begun and rules.CANCEL_SKIPS_QUEUE.holds_in(run.surroundings.format):
+    if has_begun:
         # Only the first cancel lets the run skip the queue. Otherwise a run that catches cancels could bypass its
         # limit.
         if not run.record.cancel:
@@ -501,7 +496,7 @@ def _add_parent(run: RunState, event: Follow) -> None:
 
 def _subscribe(run: RunState, parent: Parent) -> None:
     count, subscription = run.record.parents, (parent.workflow, parent.key, parent.incarnation, parent.step)
-    if not count and rules.FIRST_PARENT_IN_RUN.holds_in(run.record.format):
+    if not count:
         run.change(parents=1, first_parent=subscription)
     else:
         run.change(parents=count + 1).rows += ((PARENTS, f"{count:05}", Parent(*subscription)),)
@@ -529,7 +524,7 @@ def _store_outcome_of_child(run: RunState, event: ChildEnded) -> None:
         # The subscription is from before a restart(), or from an erased run with this id. In the first case, store the
         # outcome outside the journal, because the restarted run may ask for it after the child has been erased.
         has_restarted = identity_of(event.incarnation) == identity_of(record.incarnation)
-        if has_restarted and rules.OUTCOMES_OUTLAST_RESTART.holds_in(run.surroundings.format):
+        if has_restarted:
             run.change(earlier=keep_earlier_outcomes(run.write(), record.earlier, {event.subscription: event.outcome}))
         return
     key, renewals = split_subscription(event.subscription)
@@ -568,21 +563,12 @@ def _look_for_due_timers(run: RunState, event: Remind) -> None:
 
 
 @on(Remind, *TERMINAL)
-def _notify_parents_or_erase(run: RunState, event: Remind) -> None:
-    """Send an ended run's outcome to the parents that still wait for it.
-
-    If the run's record has version 1, also erase the run once no parent is left and its retention has passed.
-    ``journal/retention.py`` erases runs with newer records.
-    """
-    erase_at = erasure_time(run)
+def _notify_waiting_parents(run: RunState, event: Remind) -> None:
+    """Send an ended run's outcome to the parents that still wait for it."""
     if run.record.parents:
         assert event.rows.outcome is not None, "the run has wanted it"
         notified_count = notify_parents(run, event.rows.parents, event.rows.outcome)
-        run.change(**{"timer": run.now} if notified_count else {"parents": 0, "timer": erase_at})
-    elif erase_at is not None and run.now < erase_at:  # the workflow's retention is now longer
-        run.change(timer=erase_at)
-    elif erase_at is not None:
-        run.write().erases = True
+        run.change(**{"timer": run.now} if notified_count else {"parents": 0, "timer": None})
 
 
 # Resume

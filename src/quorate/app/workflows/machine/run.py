@@ -55,7 +55,6 @@ from typing import Any, Final, Literal, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
-from quorate.app.core import rules
 from quorate.app.core.records.runs import Holder, JournalEntry, RunRecord
 from quorate.app.stats.problems import FailingStep
 from quorate.app.workflows.journal.commit import RunCommit
@@ -152,12 +151,8 @@ class Surroundings(Protocol):
     """What a run's state machine may ask about its worker, app and store. Nothing here waits or has a side effect."""
 
     @property
-    def format(self) -> int:
-        """The format for which the app is finalized, or 0. Runs must not store anything that needs a later one."""
-
-    @property
     def has_queues(self) -> bool:
-        """Whether tasks wait in the backlog. That needs format 6, and a store with indexes."""
+        """Whether tasks wait in the backlog. That needs a store with indexes."""
 
     @property
     def is_stopping(self) -> bool:
@@ -310,7 +305,7 @@ class RunState:
         return replay
 
     def _must_not_complete(self) -> bool:
-        return rules.CANCEL_BEFORE_RESULT.holds_in(self.surroundings.format) and self.has_pending_cancel(self.now)
+        return self.has_pending_cancel(self.now)
 
     def load(self, *, is_in_request: bool = False) -> None:
         """Begin to load the run.

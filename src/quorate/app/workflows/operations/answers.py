@@ -16,7 +16,6 @@ from typing import Final, final
 
 import msgspec
 
-from quorate.app.core import rules
 from quorate.app.core._core import Deadlines, divert_answer
 from quorate.app.core.records.failures import encode_error
 from quorate.app.core.records.head import Head
@@ -50,10 +49,6 @@ def add_run_identity(answer: JournalEntry, stored: StoredRun) -> JournalEntry:
     Two fields of the entry are reused for this: ``digest`` gets the digest of the run's input, and ``line`` gets the
     run's identity, a token that differs between runs with the same id.
     """
-    # A worker older than Quorate 0.5 changes the identity at restart(), which would make the same run look like a new
-    # run. So add nothing while the app may have such workers.
-    if not rules.STABLE_RUN_IDENTITY.holds_in(stored.state.key.slot.storage.formats.format):
-        return answer
     return msgspec.structs.replace(answer, line=identity_of(stored.record.incarnation), digest=stored.record.digest)
 
 

@@ -26,7 +26,7 @@ from quorate.app.workflows.journal.records import Journal, Parent, WorkflowStatu
 from quorate.app.workflows.operations.component import JournalPage, Runs
 from quorate.app.workflows.operations.family import RepairPreview
 from quorate.app.workflows.outputs import Retried
-from quorate.errors import InvalidArgument, Unsupported
+from quorate.errors import InvalidArgument
 
 __all__ = [
     "AttemptReport",
@@ -57,7 +57,7 @@ class AttemptReport(msgspec.Struct, frozen=True):
     ended: datetime
     error: str
     worker: str = ""
-    """Empty if a worker of Quorate 0.5 has stored the attempt."""
+    """Empty if it is not known."""
 
 
 class StepReport(msgspec.Struct, frozen=True):
@@ -212,10 +212,7 @@ class RunControl:
 
         An item is data that JSON can encode, or a ``Retried`` that tells readers to discard earlier items.
         """
-        try:
-            pages: dict[str, OutputPage] = await self._reference(workflow, id).last_items(count)
-        except Unsupported:  # workers of Quorate 0.3 lack this method
-            return {}
+        pages: dict[str, OutputPage] = await self._reference(workflow, id).last_items(count)
         return {
             name: [
                 (number, Retried(item) if isinstance(item, tuple) else to_plain_data(item))
@@ -235,11 +232,8 @@ class RunControl:
         await self._reference(workflow, id).cancel()
 
     async def preview(self, workflow: str, id: str, *, from_step: int | None = None) -> RepairPreview:
-        """Return what :meth:`resume` would do now. The preview is empty if the worker is older than Quorate 0.5."""
-        try:
-            preview: RepairPreview = await self._reference(workflow, id).preview(from_step)
-        except Unsupported:
-            return RepairPreview()
+        """Return what :meth:`resume` would do now."""
+        preview: RepairPreview = await self._reference(workflow, id).preview(from_step)
         return preview
 
     async def resume(

@@ -28,7 +28,6 @@ from typing import Final, final
 import msgspec
 
 from quorate.aio import Client
-from quorate.app.core import rules
 from quorate.app.core._core import slot_of
 from quorate.app.core.records.runs import BACKLOG, RunRecord
 from quorate.app.core.records.slots import SlotId
@@ -242,8 +241,8 @@ class _WorkflowCheck:
 
     async def _read_keys(self, start: bytes, limit: int) -> list[bytes]:
         """Return the next runs to check. Of a task's backlog, which can have any size, they are a sample."""
-        store, has_queues = self._store, rules.QUEUES.holds_in(self._host.storage.formats.format)
-        if not (self._checker.program.queued and has_queues and isinstance(store, IndexStore)):
+        store = self._store
+        if not (self._checker.program.queued and isinstance(store, IndexStore)):
             return await store.keys(self._name, start, limit)
         if start:
             return []

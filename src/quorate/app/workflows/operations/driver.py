@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator
 from functools import partial
 from typing import Any, Final, Protocol
 
-from quorate.app.core.records.runs import INPUT, RUNNING, TIMER, JournalEntry
+from quorate.app.core.records.runs import INPUT, TIMER, JournalEntry
 from quorate.app.model.clock import Alarm
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.invocation import Hold
@@ -535,12 +535,13 @@ class Driver:
     def _deliver_reminder(self, action: actions.DeliverReminder) -> None:
         """Deliver the run's reminder, which loads the run again. Delay the delivery after an error that may persist."""
         engine, owned = self._engine, self._activation.owned
-        for name in () if owned.closing else (RUNNING, TIMER):
-            item = engine.dispatcher.scheduler.find(owned, self._activation.key, "reminder", name)
-            if action.error is None or isinstance(action.error, (Indeterminate, Moved)):
-                engine.dispatcher.take(item)
-            else:
-                engine.dispatcher.scheduler.schedule(item, engine.retry_time())
+        if owned.closing:
+            return
+        item = engine.dispatcher.scheduler.find(owned, self._activation.key, "reminder", TIMER)
+        if action.error is None or isinstance(action.error, (Indeterminate, Moved)):
+            engine.dispatcher.take(item)
+        else:
+            engine.dispatcher.scheduler.schedule(item, engine.retry_time())
 
     # Attempts
 

@@ -18,7 +18,6 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from quorate.app.core import rules
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.core.transient import is_transient
 from quorate.app.runtime.invocation import Refused
@@ -99,15 +98,14 @@ async def check_child(driver: Driver, engine: Engine, parent: Parent, outcome: J
 async def check_repair(driver: Driver, engine: Engine, from_step: int | None, *, has_deadline: bool) -> int:
     """Check that the run can be resumed, and return the position of the first outcome to remove from its journal.
 
-    If the run failed because of children, they are checked too. Changes nothing. Raises InvalidArgument, Unsupported,
-    Overloaded, or the error of a failed request to a child.
+    If the run failed because of children, they are checked too. Changes nothing. Raises InvalidArgument, Overloaded,
+    or the error of a failed request to a child.
     """
     stored, run, shown = driver.stored, driver.run, driver.run.shown
     entries = await (await stored.reader()).read()
-    position = find_repair_position(shown, entries, from_step, format=engine.format)
+    position = find_repair_position(shown, entries, from_step)
     if not has_deadline:
         check_deadline(shown, stored.record, engine.clock.now())
-    await stored.state.key.slot.storage.formats.require_finalized("resuming a failed run or from a step")
     check_parents_notified(run)
     if from_step is not None or not any(name.startswith(CHILD) and entry.error for name, entry in entries.items()):
         return position
@@ -140,17 +138,13 @@ async def preview_repair(driver: Driver, engine: Engine, from_step: int | None) 
     stored, run = driver.stored, driver.run
     if from_step is None and stored.record.status != "failed":
         return RepairPreview()
-    entries, format = await (await stored.reader()).read(), engine.format
+    entries = await (await stored.reader()).read()
     try:
-        position = find_repair_position("", entries, from_step, format=format)
+        position = find_repair_position("", entries, from_step)
     except InvalidArgument:
         return RepairPreview()
     changes = _plan_journal_changes(driver, engine, entries, from_step, position)
-    start_keys = [
-        key
-        for key in find_repeated_starts(entries, changes.forgotten, from_step)
-        if rules.CHILD_RENEWALS.holds_in(format) and key in entries
-    ]
+    start_keys = [key for key in find_repeated_starts(entries, changes.forgotten, from_step) if key in entries]
     record_after_resume = msgspec.structs.replace(stored.record, renewals=stored.record.renewals + 1)
 
     async def begins_again(key: str) -> bool:
@@ -183,7 +177,7 @@ def _plan_journal_changes(
 ) -> Retries:  # fmt: skip
     run = driver.run
     create_trial = functools.partial(engine.new_trial_replay, run.program, run.id, run.record)
-    return find_journal_changes(entries, from_step, position, create_trial, format=engine.format)
+    return find_journal_changes(entries, from_step, position, create_trial)
 
 
 async def _call_child(engine: Engine, call: JournalEntry, method: str, *arguments: Any) -> Any:

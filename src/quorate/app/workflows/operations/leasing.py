@@ -103,7 +103,7 @@ class TaskRuns(Runs):
     async def awaits_attempt(self, runner: AttemptToken) -> bool:
         """Return whether the journal still has an attempt's token, which means that the run needs its outcome.
 
-        From format 7 on, workers call ``interest_in`` instead.
+        Workers whose attempts outlast their sessions call ``interest_in`` instead.
         """
         try:
             stored = (await self._load()).stored

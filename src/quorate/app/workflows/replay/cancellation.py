@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import gc
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection
 from types import MethodType
 from typing import Any, Final, final
 
@@ -20,18 +20,16 @@ from quorate.app.core._core import Step
 from quorate.app.core.asyncio_internals import (
     awaited_by,
     callbacks_of,
+    coroutines_of,
     has_pending_cancel,
     wrap_errors_of,
 )
 from quorate.app.workflows.replay.loop import RunLoop, RunTask, is_cancellation
 
 __all__ = [
-    "Canceled", "Cancellation", "await_despite_cancels", "cancel_at_next_await", "cancel_awaits", "count_cancels",
+    "Canceled", "Cancellation", "await_despite_cancels", "cancel_at_next_await", "count_cancels",
     "is_cancel_pending", "repeat_cancel", "shield_from_anyio",
 ]  # fmt: skip
-
-_WAITING_MODULES: Final = ("asyncio.locks", "asyncio.queues", "asyncio.tasks")
-"""The modules in which an asyncio task is suspended while it waits for a lock, a queue or other tasks."""
 
 
 @final
@@ -43,8 +41,8 @@ class Canceled(errors.Canceled, asyncio.CancelledError):
 class Cancellation:
     """Cancels the asyncio tasks of a run, and tracks the steps that they begin while they clean up.
 
-    The tracking matters only if ``waits_for_clean_up`` is false in the run's record, as in runs from Quorate 0.4. In
-    all other runs, ``clean_up.py`` waits for the tasks.
+    The tracking matters only for ``old_rules.ends_without_clean_up``. In all other runs,
+    ``clean_up.py`` waits for the tasks.
     """
 
     def __init__(self, loop: RunLoop, text: str, tasks: Collection[asyncio.Task[Any]]) -> None:
@@ -210,28 +208,6 @@ def _prepare_task_groups(loop: RunLoop) -> None:
     """
     for task in loop.tasks:
         methods = [callback for callback, _ in callbacks_of(task) or ()]
-        for method in (*methods, *gc.get_referents(*_coroutines_of(task))):
+        for method in (*methods, *gc.get_referents(*coroutines_of(task))):
             if type(method) is MethodType and isinstance(group := method.__self__, asyncio.TaskGroup):  # type: ignore[attr-defined, unused-ignore]
                 wrap_errors_of(group, _GroupErrors)
-
-
-def _coroutines_of(task: asyncio.Task[Any]) -> Iterator[Any]:
-    awaited: Any = task.get_coro()
-    while getattr(awaited, "cr_frame", None) is not None:
-        yield awaited
-        awaited = awaited.cr_await
-
-
-def cancel_awaits(loop: RunLoop, steps: Iterable[asyncio.Future[Any]], text: str) -> None:
-    """Deliver a cancel as Quorate 0.3 did, without canceling any asyncio task.
-
-    Instead, raise ``q.Canceled`` at each await of one of the ``steps``, and at each await of a queue, a lock or a task.
-    """
-    futures = dict.fromkeys(steps)
-    for task in loop.tasks:
-        modules = [None, *(coroutine.cr_frame.f_globals.get("__name__") for coroutine in _coroutines_of(task))]
-        future = awaited_by(task)
-        if modules[-1] in _WAITING_MODULES and type(future) is asyncio.Future and not future.done():
-            futures[future] = None
-    for future in futures:
-        future.set_exception(errors.Canceled(text))

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple, final
 import msgspec
 
 from quorate.app.calling.reference import Reference
-from quorate.app.core import rules
 from quorate.app.core.records.runs import RunRecord
+from quorate.app.workflows.journal import old_rules
 from quorate.app.workflows.journal.records import Parent, StartOptions, subscription_name
 from quorate.app.workflows.replay.steps import Step, address_of
 from quorate.errors import RequestTimeout
@@ -92,7 +92,7 @@ class Children:
     def _end_subscription(self, child: str, source: str) -> None:
         """Let the next ``result()`` ask again, unless this run has started the child. Its id may get a new run."""
         if (
-            rules.RESULT_ASKS_AGAIN.holds_in(self._record.format)
+            not old_rules.keeps_first_result(self._record)
             and ".follow@" in source
             and self._subscriptions.get(child) == source
         ):

@@ -1,7 +1,6 @@
 """Ends the remaining asyncio tasks of a run once ``run()`` has returned or raised.
 
-This applies to runs whose record has ``waits_for_clean_up``. Normally each task is canceled once, and the run then
-waits for it. The details depend on what the task is doing:
+Normally each task is canceled once, and the run then waits for it. The details depend on what the task is doing:
 
 * A task that is cleaning up after an earlier cancel is left alone, unless it waits without a timeout for a signal or a
   child run.

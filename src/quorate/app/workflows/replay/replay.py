@@ -26,12 +26,12 @@ import msgspec
 
 from quorate._cached import cached_property
 from quorate.app.calling.reference import Calls, Reference
-from quorate.app.core import rules
 from quorate.app.core._core import BaseReplay, target_of
 from quorate.app.core.records.runs import INPUT, Error, JournalEntry, Kind
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.methods import Method
+from quorate.app.workflows.journal import old_rules
 from quorate.app.workflows.journal.records import STEPS_MAX, StartOptions, restore_error, shorten, to_stored_error
 from quorate.app.workflows.replay.bugs import CanceledBug, describe_bug, find_waiting_line, report_unawaited
 from quorate.app.workflows.replay.cancellation import (
@@ -39,7 +39,6 @@ from quorate.app.workflows.replay.cancellation import (
     Cancellation,
     await_despite_cancels,
     cancel_at_next_await,
-    cancel_awaits,
     count_cancels,
     is_cancel_pending,
     repeat_cancel,
@@ -241,8 +240,7 @@ class Replay(BaseReplay):
     def can_cancel_bug(self) -> bool:
         """Return whether a cancel can end this stuck run, by running its compensations.
 
-        That is so if ``run()`` has raised an unexpected exception (a bug), and the run has not been canceled yet. Only
-        a cancel whose journal entry has ``cancels_tasks`` set can end the run in this way.
+        That is so if ``run()`` has raised an unexpected exception (a bug), and the run has not been canceled yet.
         """
         return self.fault is not None and self.fault is self._bug and not self.is_canceled
 
@@ -252,12 +250,9 @@ class Replay(BaseReplay):
         return self.position <= self._replayed_up_to or self.is_unloaded
 
     @property
-    def waits_for_clean_up(self) -> bool:
-        """Whether asyncio tasks get time to clean up when ``q.map`` or the end of ``run()`` cancels them.
-
-        If not, ``q.map`` and the end of ``run()`` behave as in Quorate 0.4.
-        """
-        return bool(self._record.waits_for_clean_up)
+    def ends_without_clean_up(self) -> bool:
+        """See ``old_rules.py``."""
+        return old_rules.ends_without_clean_up(self._record)
 
     def take_patches(self) -> dict[str, Any]:
         """Return the ``RunRecord`` fields that store what ``patched()`` has returned.
@@ -266,14 +261,14 @@ class Replay(BaseReplay):
         """
         return self._load_patches().take_record_fields()
 
-    def cancel_entry(self, now: float, *, cancels_tasks: bool) -> JournalEntry:
+    def cancel_entry(self, now: float) -> JournalEntry:
         """Return the journal entry to store for a pending cancel.
 
         If the run is stuck because ``run()`` has raised, the entry's value records how far ``run()`` got; see
         :class:`CanceledBug`.
         """
-        entry = JournalEntry("cancel", "cancel", now, ended=now, cancels_tasks=cancels_tasks)
-        if cancels_tasks and self.can_cancel_bug():
+        entry = JournalEntry("cancel", "cancel", now, ended=now, cancels_tasks=True)
+        if self.can_cancel_bug():
             entry.value = msgspec.msgpack.encode(self._describe_progress())
         return entry
 
@@ -308,11 +303,12 @@ class Replay(BaseReplay):
         # were still running, and then a cancel. If no version of the code has acted on those outcomes, deliver them
         # despite the bug. If an earlier version has, it may have registered compensations that this replay lacks. Then
         # stop the replay, and clear _bug so that a cancel cannot end the run without those compensations.
-        acted_on = -1 if "cancel" in entries and entries["cancel"].cancels_tasks else self._record.passed
+        has_old_cancel = "cancel" in entries and old_rules.cancels_only_awaits(entries["cancel"])
+        acted_on = -1 if "cancel" in entries and not has_old_cancel else self._record.passed
         next_index = 0
         while next_index < len(outcomes):
             key, entry = outcomes[next_index]
-            is_unseen = entry.position > acted_on and (entry.kind != "cancel" or entry.cancels_tasks)
+            is_unseen = entry.position > acted_on and not (has_old_cancel and entry.kind == "cancel")
             if self.fault is not None and not (self.can_cancel_bug() and is_unseen):
                 self._bug = None
                 return
@@ -371,7 +367,7 @@ class Replay(BaseReplay):
     def _check_tasks(self) -> None:
         """Advance ``_cancellation``, log failed asyncio tasks, and detect a deadlock. Called when no task can run."""
         loop = self.loop
-        if self._cancellation is not None and (self.fault is None or not self._record.waits_for_clean_up):
+        if self._cancellation is not None and (self.fault is None or self.ends_without_clean_up):
             self._cancellation.advance()
         if loop.failed:
             report_unawaited(self.program, self.id, loop, is_silent=self.is_replaying)
@@ -429,13 +425,13 @@ class Replay(BaseReplay):
             text += " because its deadline has passed"
         if entry.value:
             self._cancel_run_stuck_at_bug(msgspec.msgpack.decode(entry.value, type=CanceledBug), text)
-        elif entry.cancels_tasks and self.can_cancel_bug():
+        elif not old_rules.cancels_only_awaits(entry) and self.can_cancel_bug():
             self._cancel_run_stuck_at_bug(self._describe_progress(), text)
         elif isinstance(self._cancellation, CleanUp) and self.fault is None:
             self.is_ending, self._late_cancel = True, Error("Canceled", text)
         elif self.is_ending or self.fault is not None:
             return
-        elif entry.cancels_tasks:
+        elif not old_rules.cancels_only_awaits(entry):
             self._restart = None  # the cancel overrides a restart whose clean-up is still under way
             self._cancellation = Cancellation(self.loop, text, self.loop.tasks)
         else:
@@ -443,7 +439,7 @@ class Replay(BaseReplay):
             pending = [step for step in (*self.steps.values(), *waits) if not step.is_abandoned]
             for step in pending:
                 self._abandon(step)
-            cancel_awaits(self.loop, [step.future for step in pending], text)
+            old_rules.cancel_awaits(self.loop.tasks, [step.future for step in pending], text)
         self.is_canceled = self.loop.tracks_clean_up = True
 
     def _describe_progress(self) -> CanceledBug:
@@ -546,7 +542,7 @@ class Replay(BaseReplay):
             # again. Catch that second CancelledError here, so that it does not interrupt the compensations.
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(0)
-        if not self._record.waits_for_clean_up:
+        if self.ends_without_clean_up:
             if isinstance(self._cancellation, Cancellation):
                 await self._cancellation.wait_for_clean_up()
         elif len(self.loop.tasks) > 1:
@@ -741,7 +737,7 @@ class Replay(BaseReplay):
         except asyncio.CancelledError as cancel:
             self._abandon(step)
             is_transaction = step.kind == "step" and step.policy.transaction is not None and step.key in self.steps
-            must_wait = isinstance(cancel, Canceled) or rules.CANCEL_AWAITS_SQL.holds_in(self._record.format)
+            must_wait = isinstance(cancel, Canceled) or not old_rules.leaves_transactions(self._record)
             if is_transaction and must_wait and not self.is_unloaded:
                 return await self._await_transaction(step, cancel)
             raise
@@ -753,16 +749,12 @@ class Replay(BaseReplay):
         cancel now.
         """
         count = count_cancels(asyncio.current_task(self.loop))
-        if rules.CANCEL_AWAITS_SQL.holds_in(self._record.format):
+        if old_rules.leaves_transactions(self._record):
+            result = await old_rules.await_until_next_cancel(self.loop, step, cancel)
+        else:
             result, cancel = await await_despite_cancels(
                 self.loop, step, cancel, lambda: step.key in self.steps and not self.is_unloaded
             )
-        else:
-            step.future = self.loop.create_future()
-            try:
-                result = await step.future
-            except Exception:
-                raise cancel from None
         if not isinstance(cancel, Canceled):
             cancel_at_next_await(self.loop, cancel, count, self._has_left_run)
         elif not self.program.is_transaction:
@@ -795,7 +787,7 @@ class Replay(BaseReplay):
             return
         is_cleaning_up = self.loop.is_cleaning_up()
         if step.kind in WAITS:
-            may_wait = self._cancellation is None or (self._record.waits_for_clean_up and step.until is not None)
+            may_wait = self._cancellation is None or (not self.ends_without_clean_up and step.until is not None)
             if not (self.is_ending or (is_cleaning_up and may_wait)):
                 self._warn_of_ignored_cancel("waits again", step.line)
         elif is_cleaning_up and isinstance(self._cancellation, Cancellation):
@@ -865,7 +857,7 @@ class Replay(BaseReplay):
             except QuorateError as error:
                 self.stop(str(error))
             task = asyncio.current_task()
-            if task is not self._main and isinstance(task, RunTask) and self._record.waits_for_clean_up:
+            if task is not self._main and isinstance(task, RunTask) and not self.ends_without_clean_up:
                 # When run() ends, CleanUp cancels each asyncio task that is not cleaning up after a cancel. Count the
                 # CancelledError below as this task's cancel, so that its clean-up is not interrupted.
                 task.cancels, task.is_ending = task.cancels + 1, True

@@ -132,14 +132,13 @@ def _related_errors(error: BaseException | None) -> list[BaseException]:
 
 
 def find_retries(
-    entries: Mapping[str, JournalEntry], position: int, create_trial: Callable[[], TrialReplay], *, has_children: bool
+    entries: Mapping[str, JournalEntry], position: int, create_trial: Callable[[], TrialReplay]
 ) -> Retries | None:
     """Return how ``resume()`` must change the journal of a run that failed at the outcome at ``position``.
 
-    Return None if the code does not match the journal. ``has_children`` says whether ``resume()`` may also resume the
-    child runs whose failures have made this run fail.
+    Return None if the code does not match the journal.
     """
-    search = _RetrySearch(entries, create_trial, has_children)
+    search = _RetrySearch(entries, create_trial)
     return search.find(position) if search.replay_history() else None
 
 
@@ -147,9 +146,7 @@ def find_retries(
 class _RetrySearch:
     """Replays one journal repeatedly, without effects, until it has found all unhandled failures."""
 
-    def __init__(
-        self, entries: Mapping[str, JournalEntry], create: Callable[[], TrialReplay], has_children: bool
-    ) -> None:
+    def __init__(self, entries: Mapping[str, JournalEntry], create: Callable[[], TrialReplay]) -> None:
         self._create_trial = create
         self._stored_entries = entries
         self._outcome_keys = sorted(
@@ -164,9 +161,9 @@ class _RetrySearch:
                 *sorted(k for k in entries if k.startswith(CHILD)),
             )
             if (error := entries[key].error) is not None
-            and (has_children if is_child_failure(key, entries[key]) else error.kind == "StepFailed")
+            and (is_child_failure(key, entries[key]) or error.kind == "StepFailed")
         ]
-        """The keys of the failures that ``resume()`` could retry: those of steps, and possibly those of child runs."""
+        """The keys of the failures that ``resume()`` could retry: those of steps, and those of child runs."""
         self._tagged_entries = dict(entries)
         """A copy of the entries in which each failure is tagged, so that it is recognized when ``run()`` raises it.
 

@@ -9,8 +9,7 @@ import importlib
 
 import click
 
-from quorate.cli.commands.app import call, finalize, find, jobs, limits, queues, run, runs, schedules, schema
-from quorate.cli.commands.app.erase import ERASE_COMMANDS
+from quorate.cli.commands.app import call, erase, find, jobs, limits, queues, run, runs, schedules, schema
 from quorate.cli.commands.app.placement import PLACEMENT_COMMANDS
 from quorate.cli.commands.app.state import STATE_COMMANDS
 from quorate.cli.commands.app.transfer import TRANSFER_COMMANDS
@@ -32,8 +31,7 @@ __all__ = ["app"]
         *STATE_COMMANDS,
         find.find,
         schema.schema,
-        *ERASE_COMMANDS,
-        finalize.finalize,
+        erase.erase,
         *TRANSFER_COMMANDS,
     ]
 )

@@ -1,9 +1,9 @@
-"""``quorate app erase`` and ``release-receipts``."""
+"""``quorate app erase``."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -14,10 +14,9 @@ from quorate.cli.inputs.options import KEY
 from quorate.cli.output.formats import readable, report_done
 
 if TYPE_CHECKING:  # the framework has optional dependencies
-    from quorate.app.admin.receipts import Released
     from quorate.app.state.store import Address
 
-__all__ = ["ERASE_COMMANDS", "report_kept_receipts", "yes_option"]
+__all__ = ["erase", "yes_option"]
 
 yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 
@@ -58,41 +57,3 @@ def erase(component: str, key: bytes | None, yes: bool, store: str, as_json: boo
         click.confirm("It cannot be undone. Continue?", abort=True, err=True)
     asyncio.run(run())
     report_done(as_json, f"erased {subject}", component=component, **key_fields(address.key), had_state=had_state)
-
-
-@click.command("release-receipts")
-@app_argument
-@yes_option
-@store_option
-@client_options
-def release_receipts(yes: bool, store: str, as_json: bool, **target: Any) -> None:
-    """Let an upgraded APP delete the receipts of messages.
-
-    Quorate 0.2 kept a row forever for each pair of sender and receiver. The command deletes those rows, and lets
-    workers delete new ones. Afterward, workers of Quorate 0.2 cannot start. Run it while the app runs; it can be
-    repeated.
-    """
-    from quorate.app.admin import receipts
-
-    async def run() -> Released:
-        async with connect_admin(**target) as admin:
-            return await receipts.release_receipts(admin, store)
-
-    if not yes:
-        click.confirm("After this, the app cannot go back to Quorate 0.2. Continue?", abort=True, err=True)
-    released, kept, untouched = asyncio.run(run())
-    text = f"receipts are released from now on; older ones: {released:,} released, {kept:,} kept"
-    if untouched is not None:
-        text = f"receipts are released from now on; older ones stay in {untouched}, which this command cannot read"
-    elif kept:
-        report_kept_receipts()
-    report_done(as_json, text, released=released, kept=kept)
-
-
-def report_kept_receipts() -> None:
-    """Explain why some older receipts were not released."""
-    advice = "The kept ones belong to daemons, or to keys that were in use or have no worker: repeat this later."
-    click.echo(advice, err=True)
-
-
-ERASE_COMMANDS: Final = (erase, release_receipts)

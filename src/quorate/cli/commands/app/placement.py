@@ -78,19 +78,6 @@ async def _statuses(name: str | None, store: str, url: str | None, timeout: floa
     return documents
 
 
-def _finalized(document: dict[str, Any]) -> str:
-    waits_for, release = document["finalize_waits_for"], document["rolls_back_to"]
-    if waits_for is not None:
-        state = f"yes, for Quorate {release}" if document["finalized"] and release else "not yet"
-        return f"{state}; waiting for {', '.join(waits_for) or 'a worker of this release'}"
-    if release is None:
-        return "yes"
-    if not document["components"] and not document["workers"]:
-        return "not known before a worker has run"
-    state = f"yes, for Quorate {release}" if document["finalized"] else "no"
-    return f"{state}; `quorate app finalize {document['name']}` gives up the rollback to Quorate {release}"
-
-
 def _reason_lines(reasons: list[dict[str, str]]) -> list[str]:
     """Return the first reasons of each kind. Without workers, each of a thousand tasks has the same one."""
     lines = []
@@ -134,7 +121,8 @@ def _show_status(document: dict[str, Any]) -> None:
     for bottleneck in document["bottlenecks"]:
         out.print(f"bottleneck: {visible(bottleneck['text'])}")
     out.print(f"store: {visible(document['store']['name'])} ({document['store']['state']})")
-    out.print(f"finalized: {visible(_finalized(document))}")
+    if document["conversion"]:
+        out.print(f"conversion of old data: {visible(document['conversion'])}")
     if document["no_tunnel"]:
         out.print(f"tunnel: not available; {visible(document['no_tunnel'])}")
     elif tunneled := sum(row["tunnel"] for row in document["workers"]):

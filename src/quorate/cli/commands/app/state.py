@@ -25,7 +25,7 @@ from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import KEY, single_option
 from quorate.cli.output.formats import print_json, readable, report_done
 from quorate.cli.output.tables import console, fitted
-from quorate.errors import InvalidArgument, QuorateError, Rejected, Unsupported
+from quorate.errors import InvalidArgument, QuorateError, Rejected
 
 if TYPE_CHECKING:  # the framework has optional dependencies
     from quorate.app.admin.connection import Admin
@@ -255,10 +255,7 @@ async def _write(
         if before is None or not is_conditional:
             await admin.change(Write(address, value, schema, map_name, item))
         else:
-            try:
-                await admin.change(WriteIf(address, value, schema, map_name, item, digest=digest_of(before.value)))
-            except Unsupported as error:
-                raise Unsupported(f"nothing was written, because a condition needs Quorate 0.3: {error}") from None
+            await admin.change(WriteIf(address, value, schema, map_name, item, digest=digest_of(before.value)))
     _report_write(as_json, subject, before, kept, is_deletion=value is None)
 
 

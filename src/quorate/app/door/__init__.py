@@ -1,0 +1,12 @@
+"""The door through which an app's old data passes: the first new worker converts it before any worker joins.
+
+::
+
+    entrance.py    keeps old and new workers apart, and lists the steps of the conversion
+    conversion.py  what the steps share: a scan that can be resumed, and fenced writes
+    journals.py    the step for journals of version 1
+    receipts.py    the step for receipts that name no sender
+
+To change what apps store, add a step to ``STEPS``. A step can be killed at any point, and also runs again after
+``quorate app adopt``. So it has to recognize what it has converted, and leave that alone.
+"""
