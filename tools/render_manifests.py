@@ -17,7 +17,7 @@ TREE = Path(__file__).resolve().parents[1]
 DEPLOY = TREE / "examples" / "deploy"
 ONLY_FOR_HELM = r"(?m)^(# Source: .*| *app.kubernetes.io/managed-by: .*| *helm.sh/chart: .*)?\n"
 WORKERS = "workers.app=auction:app,workers.deployment=auction"
-UPGRADE = "Before you apply this over the manifest of 0.9.0 or earlier, label the pods: see docs/guide/upgrading.md.\n"
+UPGRADE = "Before you apply this over the manifest of another release, read docs/guide/upgrading.md.\n"
 
 
 class Manifest(NamedTuple):

@@ -5,7 +5,7 @@
 #   kubectl apply -f kubernetes-embedded.yaml
 # When they are ready, uncomment QUORATE_CLUSTER below, with the id that `quorate status` shows in one of the
 # pods, and apply the file again.
-# Before you apply this over the manifest of 0.9.0 or earlier, label the pods: see docs/guide/upgrading.md.
+# Before you apply this over the manifest of another release, read docs/guide/upgrading.md.
 ---
 # A drain takes one pod at a time.
 apiVersion: policy/v1

@@ -3,7 +3,7 @@
 # postgresql://auction:PASSWORD@db.example/auction?sslmode=verify-full&sslrootcert=system&max_lease=10
 #   kubectl create secret generic auction-database --from-file=url
 #   kubectl apply -f kubernetes-postgres.yaml
-# Before you apply this over the manifest of 0.9.0 or earlier, label the pods: see docs/guide/upgrading.md.
+# Before you apply this over the manifest of another release, read docs/guide/upgrading.md.
 ---
 # Only workers, and pods with the label calls-auction, may connect to the workers' ports.
 apiVersion: networking.k8s.io/v1

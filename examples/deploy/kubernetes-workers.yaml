@@ -3,7 +3,7 @@
 #   quorate secret grant auction --secret cluster.key --write .quorate/app/auction/ -o auction.key
 #   kubectl create secret generic auction --from-file=auction.key
 #   kubectl apply -f kubernetes-workers.yaml
-# Before you apply this over the manifest of 0.9.0 or earlier, label the pods: see docs/guide/upgrading.md.
+# Before you apply this over the manifest of another release, read docs/guide/upgrading.md.
 ---
 # Only workers, and pods with the label calls-auction, may connect to the workers' ports.
 apiVersion: networking.k8s.io/v1

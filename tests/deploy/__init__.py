@@ -7,12 +7,10 @@ addons.py         the cluster's stand-ins for DNS and volumes
 load.py           starts and questions load_program.py, which checks each acknowledged write and each lock
 scenes.py         what happens to installations in Kubernetes
 docker_scenes.py  Compose, and the Dockerfile's compilation
-8cc7a125/         the manifests of release 0.8.0
 
 The nightly script `deploy_files` runs no containers, and uses these:
 
 chart_rendered.py   tests of what Helm renders
 chart_installed.py  tests of the chart under the API server, the controllers and the scheduler
-d090fc9f/           the chart of release 0.9.0
 e1bbf8d9/           the chart of release 0.10.0
 """

@@ -14,7 +14,6 @@ import pytest
 
 from deploy.chart_rendered import CHART, template
 
-EARLIER_CHART = Path(__file__).parent / "d090fc9f" / "quorate-0.9.0.tgz"
 LAST_CHART = Path(__file__).parent / "e1bbf8d9" / "quorate-0.10.0.tgz"
 SHOP = "--set=image=image,workers.app=shop:app,workers.replicas=2"
 PATIENCE = 300
@@ -138,29 +137,22 @@ def test_server_accepts_the_chart_under_the_restricted_standard(change, release)
 
 
 @pytest.mark.parametrize("options", [[SHOP], ["--reuse-values"]])
-def test_upgrade_keeps_its_pods_selected_and_ends_by_selecting_no_others(options):
+def test_workers_of_the_last_release_stop_once(options):
+    def check_never_together():
+        assert len({pod["spec"]["containers"][0]["image"] for pod in get("pods") if is_pod_of(pod, "shop")}) <= 1
+
     for name in "abc":
         add_machine(name)
-    for app in "store", "shop":
-        create("Pod", f"web-{app}", {"app": app}, spec={"nodeName": "x", "containers": [{"name": "w", "image": "w"}]})
-    run("kubectl", "label", "pod", "web-shop", "pod-template-hash=1")
-    install(EARLIER_CHART, SHOP, "--set=backup.schedule=@yearly,backup.claim=backups")
+    install(LAST_CHART, SHOP)
     play_kubelets()
-    earlier_secret = secret()
-    earlier_pods = {pod["metadata"]["uid"] for pod in get("pods") if "ownerReferences" in pod["metadata"]}
-
-    assert "once more" in install(CHART, *options)
-    assert "forceRevision=3" in refusal(*options)  # the rollout is under way
-    assert "once more" in install(CHART, *options, "--set=forceRevision=3")
-    play_kubelets(check_all_are_selected)
-    assert not earlier_pods & {pod["metadata"]["uid"] for pod in get("pods")}
-    assert "once more" not in install(CHART, *options)
-    play_kubelets(check_all_are_selected)
-    assert all(own == selected for own, selected in selections())
-    assert secret() == earlier_secret
-
-    run("helm", "rollback", "store", "1")
-    play_kubelets(check_all_are_selected)
+    assert "workers.stopAll" in install(CHART, *options, "--set=image=new,workers.stopAll=true")
+    play_kubelets(check_never_together)
+    pods = identities("pods")
+    install(CHART, "--reuse-values", "--set=workers.stopAll=false")
+    play_kubelets()
+    [strategy] = [item["spec"]["strategy"] for item in get("deployments")]
+    assert (strategy["type"], strategy["rollingUpdate"]["maxUnavailable"]) == ("RollingUpdate", 0)
+    assert identities("pods") == pods
 
 
 def test_upgrade_is_refused_while_a_node_is_not_ready_unless_this_revision_is_forced():

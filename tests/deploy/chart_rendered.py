@@ -109,9 +109,12 @@ def test_selectors_match_no_pod_of_somebody_else():
         assert not any(selector.items() <= labels.items() for labels in WEB_SERVERS)
 
 
-def test_rendering_without_a_cluster_selects_the_pods_of_earlier_charts_only_when_told():
-    assert {len(selector) for selector in selectors(render("selectors=broad"))} == {1}
-    assert selectors(render(options=["--is-upgrade"])) == selectors(render("selectors=strict"))
+def test_workers_are_replaced_one_at_a_time_unless_all_have_to_stop():
+    strategies = [
+        render(f"workers.stopAll={stops}")["Deployment/store-workers"]["spec"]["strategy"]
+        for stops in ("false", "true")
+    ]
+    assert strategies == [{"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}, {"type": "Recreate"}]
 
 
 @pytest.mark.parametrize("options", [[], ["--is-upgrade"]])

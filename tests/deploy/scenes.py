@@ -8,7 +8,7 @@ import secrets
 import time
 from collections.abc import Callable
 
-from deploy.box import HERE, PATIENCE, until
+from deploy.box import PATIENCE, until
 from deploy.images import EARLIER_IMAGE, IMAGE
 from deploy.kubernetes import MACHINES, RESTRICTED, Namespace, distribute
 
@@ -22,7 +22,6 @@ WORKERS = {
     "workers.scratch": ["/data"],
 }
 ANY_MACHINE = {"nodes.onePerMachine": False}  # there are only three
-RELEASE_LABELS = "app.kubernetes.io/name=quorate app.kubernetes.io/instance=quorate"
 SATURATED_SECONDS = 75  # longer than the liveness probe and `replace_after` wait
 FILL = """
 import os, quorate
@@ -85,43 +84,20 @@ def install(kube: Namespace) -> None:
         """)
 
 
-def install_earlier_release(kube: Namespace) -> None:
-    distribute(kube.box, EARLIER_IMAGE)
-    for name in ("kubernetes.yaml", "kubernetes-workers.yaml"):
-        follow_instructions(
-            kube, re.sub("image: .*", f"image: {EARLIER_IMAGE}", (HERE / "8cc7a125" / name).read_text())
-        )
-        kube.wait_for_rollouts()
-
-
 @scene
 def upgrade(kube: Namespace) -> None:
-    """Move from the manifests and the image of 0.8.0 to the chart, after which the cluster can grow."""
-    install_earlier_release(kube)
+    """Move from the chart and the image of 0.10.0, with one stop of the workers, after which the cluster can grow."""
+    distribute(kube.box, EARLIER_IMAGE)
+    kube.run(f"""
+        helm install quorate tests/deploy/e1bbf8d9/quorate-0.10.0.tgz --wait --set=image={EARLIER_IMAGE} \\
+            --set=nodes.onePerMachine=false,workers.app=auction:app,workers.replicas=2
+    """)
+    kube.helm(WORKERS | ANY_MACHINE | {"workers.stopAll": True}, "--wait")
+    kube.settle()
+    assert {pod["spec"]["containers"][0]["image"] for pod in kube.pods()} == {IMAGE}
     with kube.load():
-        # Otherwise Helm would keep the variables and mounts that only the old manifests have.
-        kube.run("kubectl delete --cascade=orphan statefulset/quorate deployment/auction")
-        kube.helm(WORKERS | ANY_MACHINE, "--take-ownership --force-conflicts --wait")
-        kube.settle()
-        assert "QUORATE_MEMBERS" not in kube.run("kubectl exec quorate-0 -- env")
-        assert {pod["spec"]["containers"][0]["image"] for pod in kube.pods()} == {IMAGE}
-        kube.helm({}, "--force-conflicts --wait")  # kubectl still owns the selectors, together with Helm
-        kube.settle()
-        assert "app.kubernetes.io/instance" in kube.run("kubectl get service quorate -o jsonpath={.spec.selector}")
-        kube.helm({"nodes.replicas": 5})
+        kube.helm({"nodes.replicas": 5, "workers.stopAll": False})
         kube.settle(5)
-
-
-@scene
-def upgrade_manifests(kube: Namespace) -> None:
-    """Apply the plain manifests over those of 0.8.0, after which a lost volume needs no person."""
-    install_earlier_release(kube)
-    with kube.load():
-        kube.run(f"kubectl label pods -l 'app in (quorate,auction)' {RELEASE_LABELS}")
-        kube.run("cd examples/deploy; kubectl apply -f kubernetes.yaml -f kubernetes-workers.yaml")
-        kube.settle()
-        delete_volumes(kube, "quorate-1")
-        kube.settle()
 
 
 @scene

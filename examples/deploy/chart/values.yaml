@@ -11,11 +11,6 @@ listen: 0.0.0.0
 # `helm template` and Argo CD require this value, because they cannot see whether a secret exists.
 existingSecret: ""
 
-# Which pods the Service, the budgets, the NetworkPolicy and the monitors select. `strict` means those of this release.
-# `broad` means all with the same label `app`, which is the only label of the pods of 0.9.0. `auto` is strict unless
-# such a pod still runs. `helm template` and Argo CD cannot see the pods, so for them `auto` is strict.
-selectors: auto
-
 # Helm refuses an upgrade while a node is not ready. The revision with this number goes ahead anyway.
 forceRevision: 0
 
@@ -71,6 +66,8 @@ workers:
   # Seconds of silence after which a worker loses its keys.
   ttl: 10
   stopSeconds: 30
+  # Stop all workers before the new ones start. Set this for one upgrade if the changelog says that workers stop once.
+  stopAll: false
   # Further options of `quorate app run`.
   args: []
   # The root is read-only. These folders are writable, and last as long as the pod.

@@ -35,36 +35,10 @@ labels:
 {{/*
 The labels that select the pods of a StatefulSet or Deployment. Takes the root and its name.
 
-Other people's pods may have the same label `app`. But the pods of 0.9.0 have no other label, and must stay selected
-until the last of them is replaced. The workload's own selector cannot change, and need not: a controller leaves pods
-alone that have another owner.
+Other people's pods may have the same label `app`. The workload's own selector has only that label: it cannot change, and
+a controller leaves pods alone that have another owner.
 */}}
 {{- define "quorate.selector" -}}
 app: {{ last . | quote }}
-{{- if not (include "quorate.needsBroadSelector" .) }}
 {{ include "quorate.releaseLabels" (first .) }}
-{{- end }}
-{{- end }}
-
-{{/* Not empty if the workload may have pods without the release's labels. Takes the same arguments. */}}
-{{- define "quorate.needsBroadSelector" -}}
-{{- $root := first . }}
-{{- $name := last . }}
-{{- $setting := $root.Values.selectors | default "auto" }}
-{{- if eq $setting "broad" }}
-  true
-{{- else if eq $setting "auto" }}
-  {{- /* One look serves all templates, so that their selectors agree. */}}
-  {{- if not (hasKey $root "quoratePods") }}
-    {{- $_ := set $root "quoratePods" (lookup "v1" "Pod" $root.Release.Namespace "") }}
-  {{- end }}
-  {{- range $pod := $root.quoratePods.items }}
-    {{- $labels := $pod.metadata.labels | default dict }}
-    {{- $owner := list $name (get $labels "pod-template-hash") | compact | join "-" }}
-    {{- $isOurs := and (eq (get $labels "app") $name) (eq (get $pod.metadata "generateName") (print $owner "-")) }}
-    {{- if and $isOurs (ne (get $labels "app.kubernetes.io/instance") $root.Release.Name) }}
-      true
-    {{- end }}
-  {{- end }}
-{{- end }}
 {{- end }}

@@ -47,9 +47,13 @@ metadata:
   labels: {{- include "quorate.labels" (list . "worker") | nindent 4 }}
 spec:
   replicas: {{ $workers.replicas }}
+  {{- if $workers.stopAll }}
+  strategy: {type: Recreate}
+  {{- else }}
   # An old worker stops only after its replacement has joined.
   strategy:
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  {{- end }}
   selector:
     matchLabels: {app: {{ quote $name }}}
   template:
