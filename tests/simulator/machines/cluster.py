@@ -443,6 +443,9 @@ class Runner:
     def start(self, flow):
         return self.loop.create_task(self.run(flow))
 
+    def is_turn_over(self, rows):
+        return False  # every simulated read waits, so other tasks have had their turn
+
     async def write(self, backend, command, timeout):
         return checked(await self.run(backend.write(command, timeout))).revision
 
