@@ -6,7 +6,7 @@ The entry of a reminder is deleted after ``on_reminder`` has returned, so a remi
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Hashable
+from collections.abc import Awaitable, Hashable
 from typing import Any, Final, final
 
 import msgspec
@@ -26,7 +26,7 @@ from quorate.app.state.key import KeyState
 from quorate.app.state.store import Address, Entry
 from quorate.app.state.view import StateView
 from quorate.app.stats.problems import describe_error
-from quorate.errors import QuorateError
+from quorate.errors import Moved, QuorateError
 
 __all__ = ["Reminders", "begin_trial"]
 
@@ -38,7 +38,7 @@ DEATH_PAUSE_SECONDS: Final = 10.0
 DEATH_PAUSE_SECONDS_MAX: Final = 3600.0
 """A reminder is retried forever, so one that crashes its worker needs long pauses."""
 NOTE_SECONDS: Final = 86_400.0
-"""The note of a trial is stored like a result, which workers of every version delete when it expires."""
+"""The note of a trial is stored like a result, which workers delete when it expires."""
 
 
 class _ReminderNote(msgspec.Struct, array_like=True, frozen=True):
@@ -74,9 +74,11 @@ class Reminders(WorkKind):
             return Done()  # it stays for its own daemon, or for a version of the app that handles it
         name = item.name
         verdict: Verdict = Done()
+        has_begun = False
 
         async def run(call: InternalCall, component: Component[Any], state: StateView) -> None:
-            nonlocal verdict
+            nonlocal verdict, has_begun
+            has_begun = True
             await state.key.load()
             while state.key.latest.has_bundle:
                 await state.key.unbundle()
@@ -99,9 +101,14 @@ class Reminders(WorkKind):
                 if state.reminding == name:
                     await state.set_reminder(name, None)
 
-        call = InternalCall("reminder", "on_reminder", LIMIT_SECONDS, run)
-        self._host.invoke(item.owned, item.key, call)
-        error = await call.outcome
+        def deliver() -> Awaitable[QuorateError | None]:
+            call = InternalCall("reminder", "on_reminder", LIMIT_SECONDS, run)
+            self._host.invoke(item.owned, item.key, call)
+            return call.outcome
+
+        error = await deliver()
+        if isinstance(error, Moved) and not (has_begun or item.owned.closing):
+            error = await deliver()  # it has waited for an instance that was ending, so the next one gets it at once
         if error is not None:
             raise error
         return verdict
