@@ -45,7 +45,10 @@ def test_rollbacks_reach_each_of_their_laws() -> None:
 
 @pytest.mark.parametrize(("snapshot_every", "failure"), [(0, "differ from leader"), (5, "of another history")])
 def test_laws_of_rollbacks_fail_if_nodes_compare_no_histories(monkeypatch, snapshot_every, failure) -> None:
-    monkeypatch.setattr(SimCluster, "compares_history", lambda cluster: False)
+    def without_history(*arguments, history, **options):
+        return quorate.raft.Raft(*arguments, **options)
+
+    monkeypatch.setattr("quorate.testing.simulation.node.Raft", without_history)
     profile = Profile("scripted", "", rollback=1e6, vary_config=False, snapshot_every=snapshot_every)
     cluster = SimCluster(seed=1, profile=profile).quiet(1)
     copy = cluster.checkers.copy_disk(cluster.nodes[2])

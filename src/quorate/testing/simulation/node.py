@@ -80,9 +80,6 @@ class Environment(Protocol):
     def apply_delay(self) -> int:
         """Draw how long the state machine takes for one batch."""
 
-    def compares_history(self) -> bool:
-        """Draw whether a process compares histories, or behaves like one of an earlier release."""
-
     def evicts(self) -> bool:
         """Draw whether a process keeps only a tail of its log in memory, and takes turns for its snapshots."""
 
@@ -126,7 +123,6 @@ class SimNode:
 
     __slots__ = (
         "_batch",
-        "_compares_history",
         "_environment",
         "_events",
         "_evicts",
@@ -241,7 +237,6 @@ class SimNode:
             log = RaftLog(entries=disk.entries)
         now = self._local_time()
         mutation: dict[str, Any] = {} if environment.mutation is None else {"mutation": environment.mutation}
-        self._compares_history = environment.compares_history()
         self._evicts = environment.evicts()
         self.is_outvoted = False
         self.raft = Raft(
@@ -255,7 +250,7 @@ class SimNode:
             log=log,
             applied=self.applied,
             incarnation=self.incarnation,
-            history=disk.history if self._compares_history else None,
+            history=disk.history,
             acknowledged=disk.acknowledged,
             evict=self._evicts,
             **mutation,
@@ -666,7 +661,7 @@ class SimNode:
 
     def _save_history(self, snapshot: Snapshot) -> None:
         newest = self.disk.snapshot
-        if self._compares_history and snapshot.index > max(self._installed, 0 if newest is None else newest.index):
+        if snapshot.index > max(self._installed, 0 if newest is None else newest.index):
             self.disk.history = self.raft.history_at(snapshot.index)
 
     # -- snapshots from a leader

@@ -82,8 +82,6 @@ class Profile:
 
     rollback: float = 0
     """Mean seconds between two nodes that return from an older copy of their disk. The members must not change."""
-    mixed_releases: float = 0.25
-    """Share of seeds in which some processes compare no histories, as in a rolling upgrade. Not with ``rollback``."""
     slow_nodes: float = 0
     """Mean seconds until some processes, disks or links are slow again. With this fault, slow leaders hand over."""
 
@@ -123,7 +121,6 @@ PROFILES: Final[Mapping[str, Profile]] = MappingProxyType(
                 swarm=False,
                 codec=0,
                 vary_config=False,
-                mixed_releases=0,
             ),
             Profile(
                 "rough", "crashes, pauses, partitions, lost, late and duplicated messages, clocks, hints", **_ROUGH

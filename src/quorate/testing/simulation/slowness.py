@@ -44,8 +44,6 @@ class _Moved(NamedTuple):
 class _Process:
     """What one process of a node knows, and loses in a crash."""
 
-    is_measuring: bool
-    """False for an earlier release, which sends no reports and never hands over."""
     is_throttled_now: bool = False
     evidence: Evidence = field(default_factory=Evidence)
     last_move: _Moved | None = None
@@ -70,7 +68,6 @@ class Slowness:
         """The arguments of :meth:`slow` for whichever node leads. All others are fast then."""
         self._world = world
         self._random = random.Random(f"{world.seed}/slowness")
-        self._earlier_share = 0.3 if self._random.random() < world.profile.mixed_releases else 0.0
         self._slowed: dict[tuple[int, Cause], int] = {}  # microseconds
         self._processes: dict[tuple[SimNode, int], _Process] = {}
         self._commit_before = 0
@@ -100,9 +97,7 @@ class Slowness:
             self.slow(id, cause, 0.0)
 
     def _process(self, node: SimNode) -> _Process:
-        if (node, node.life) not in self._processes:
-            self._processes[node, node.life] = _Process(is_measuring=self._random.random() >= self._earlier_share)
-        return self._processes[node, node.life]
+        return self._processes.setdefault((node, node.life), _Process())
 
     # -- throttling
 
@@ -131,7 +126,7 @@ class Slowness:
         world = self._world
         world.after(ROUND_US, self._end_round, None)
         leader = world.nodes.get(world.guess_leader())
-        if leader is None or not self._runs(leader) or not self._process(leader).is_measuring:
+        if leader is None or not self._runs(leader):
             self._steady = None
             return
         voters = list(dict.fromkeys((leader.id, *leader.configuration.incoming)))
@@ -156,11 +151,9 @@ class Slowness:
         links = itertools.starmap(world.network.is_open, itertools.permutations(ids, 2))
         return all(id in world.nodes and self._runs(world.nodes[id]) for id in ids) and all(links)
 
-    def _report(self, id: int, voters: list[int]) -> Report | None:
+    def _report(self, id: int, voters: list[int]) -> Report:
         world, draw = self._world, self._random.uniform
         node = world.nodes[id]
-        if not self._process(node).is_measuring:
-            return None
         probes = range(ROUND_US // PROBE_US)
         stop, delays = self._slowed.get((id, "process"), 0), world.network.delays_us
         trips = {

@@ -87,8 +87,6 @@ class World:
         self._through_codec = draw.random() < profile.codec
         self.bound = draw.random() < 0.8
         """Whether the first configuration names the incarnation of each member."""
-        self._releases = random.Random(f"{seed}/releases")
-        self._mixes_releases = not profile.rollback and self._releases.random() < profile.mixed_releases
         self._evictions = random.Random(f"{seed}/evictions")
         self._eviction_share = self._evictions.choice([0.0, 0.7, 1.0])
         self.faults_active = False
@@ -169,10 +167,6 @@ class World:
     def apply_delay(self) -> int:
         """Draw how long a state machine takes for one batch, in microseconds."""
         return int(self._random.random() * 5_000) if self._slow_apply else 0
-
-    def compares_history(self) -> bool:
-        """Draw whether a process compares histories, or behaves like one of an earlier release."""
-        return not self._mixes_releases or self._releases.random() < 0.6
 
     def evicts(self) -> bool:
         """Draw whether a process keeps only a tail of its log in memory, and takes turns for its snapshots."""
