@@ -1,4 +1,4 @@
-"""Nodes in processes of their own lose zones and links, and mix with the last release."""
+"""Nodes in processes of their own lose zones and links."""
 
 import contextlib
 import itertools
@@ -12,10 +12,8 @@ import pytest
 import quorate
 from autopilot.fleet import PATIENCE
 from cli.running import Command, invoke
-from earlier import release
 from node.clusters import transfer
 from polling import until
-from quorate.errors import Rejected
 from quorate.testing.processes import reserve_port
 
 pytestmark = pytest.mark.slow
@@ -130,30 +128,3 @@ def test_voter_that_cannot_connect_to_another_is_reported_and_yields_to_a_spare(
             servers.start("d", "--replace-after", "2")
             until(lambda: voters_of(client) == ["a", "c", "d"], PATIENCE)
         until(lambda: servers.summary().get("survives") == 1, PATIENCE)
-
-
-@pytest.mark.parametrize("old_python", [release("d090fc9f")])
-def test_status_says_that_a_leader_of_the_last_release_ignores_the_settings(tmp_path, port, old_python):
-    addresses = {name: f"127.0.0.{number}:{port}" for number, name in enumerate("abcd", 2)}
-    with Servers(tmp_path, addresses) as servers, quorate.connect(servers.url, timeout=PATIENCE) as client:
-
-        def promotes_d_under_a_new_leader():
-            with contextlib.suppress(Rejected):  # after an election, `b` may have lost its vote to `d` already
-                client.transfer_leadership("b")
-            return "d" in voters_of(client)
-
-        servers.start("a", python=old_python)
-        for name in "bc":
-            servers.start(name, "--zone", "x")
-        client.put("key", b"kept")
-        until(lambda: voters_of(client) == ["a", "b", "c"], PATIENCE)
-        transfer(client, "a")
-        servers.start("d", "--zone", "y")
-        until(lambda: "`voter` are ignored while a leads" in servers.status().output, PATIENCE)
-        until(promotes_d_under_a_new_leader, PATIENCE)
-        transfer(client, "a")
-        client.put("key", b"written")
-        assert servers.commands["a"].end() == 0
-        servers.start("a", "--zone", "z")
-        until(lambda: servers.summary().get("fatal_zones") == [], PATIENCE)
-        assert "ignored" not in servers.status().output

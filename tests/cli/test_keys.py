@@ -156,10 +156,10 @@ def test_largest_clients_are_shown_beside_their_limits(client: Client, monkeypat
         found = run_json("limits", "--clients")
         assert found["clients"][0] == {"name": "shop", "sessions": 1, "permits": 0, "bytes": 1_000_057}
         assert found["limits"]["client_bytes"] == 2 << 20
-    # A node of an older version does not know the question, as this node does not know question 99.
+    # A store that does not count yet refuses the question, as this node refuses question 99.
     unknown = messages.clients_query(20).replace(b"\x07", b"\x63")
     monkeypatch.setattr(messages, "clients_query", lambda count: unknown)
-    assert "upgrade all members" in " ".join(run("limits", "--clients", code=1).output.split())
+    assert "only after all members have run" in " ".join(run("limits", "--clients", code=1).output.split())
 
 
 def test_limits_are_named(client: Client) -> None:

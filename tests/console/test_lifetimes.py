@@ -9,8 +9,6 @@ import pytest
 import quorate
 from cli.running import PATIENCE, invoke, until
 from console.test_pages import target, visit, words
-from earlier import release
-from node.served import Served
 from quorate.client.flow import run
 from quorate.limits import KEY_BYTES_MAX
 
@@ -95,16 +93,3 @@ def test_expiries_of_many_keys_skip_those_that_are_gone_or_not_listed(url):
         expiries = run(client._core.expiries([*keys[::2], b"gone", longest, b"\xff"], False, PATIENCE))
     assert expiries.pop(longest).ttl == DAY
     assert expiries == dict.fromkeys(keys[::2])
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("old_python", [release("8cc7a125")])
-def test_earlier_nodes_show_full_leases_and_no_key_as_permanent(tmp_path, old_python):
-    with Served(tmp_path) as cluster:
-        cluster.start("abc", old_python)
-        cluster.settle("abc")
-        check_full_lease(cluster.url, tmp_path)
-        with quorate.connect(cluster.url, timeout=PATIENCE) as client, visit(cluster.url) as http:
-            client.put("brief", b"", ttl=DAY)
-            assert re.search(r"brief .* unknown Nodes up to Quorate 0\.8", words(http.get("/coordination")))
-        assert "brief" in output(cluster.url, tmp_path, "range")

@@ -279,12 +279,3 @@ def test_nearly_full_store_raises_an_alarm():
         with visit(cluster.url) as http:
             assert "keys 900 of 1,000" in words(http.get("/"))
             assert "90% of its limit keys" in words(http.get("/coordination"))
-
-
-@pytest.mark.native
-def test_status_of_an_older_node_is_shown(url, monkeypatch):
-    [member] = query_members(url, PATIENCE)
-    del member["store"]["keys"], member["store"]["bytes"]
-    monkeypatch.setitem(globals(), "look", lambda *_: [dict(member)])
-    with visit(url) as http:
-        assert "1 of 1 member up" in words(http.get("/"))

@@ -1,22 +1,13 @@
-"""A key's time to live goes on over elections and restarts, also beside nodes of Quorate 0.8."""
+"""A key's time to live goes on over elections and restarts."""
 
 import shutil
 import struct
-import sys
 import time
 
-import pytest
-
 import quorate
-from cli.running import PATIENCE
-from earlier import release
 from node.clusters import Cluster, transfer
-from node.served import SHORT_LOGS, Served
-from node.test_earlier_release import lead
 from node.test_key_ttl import connect, followers
 from polling import until
-from quorate import op
-from quorate.errors import Unsupported
 from quorate.ring._hash import crc32c
 
 HOUR = 3600
@@ -116,39 +107,3 @@ def test_ages_of_another_history_expire_nothing(tmp_path):
     for folder, expected in ((original, []), (copy, [b"k"])):
         with quorate.Node("a", data_dir=folder) as node:
             assert survivors(node.client()) == expected
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("old_python", [release("8cc7a125")])
-def test_nodes_can_be_rolled_back_until_the_first_increment_with_a_ttl(tmp_path, old_python):
-    with Served(tmp_path, SHORT_LOGS) as cluster, quorate.connect(cluster.url, timeout=PATIENCE) as client:
-        cluster.start("abc", old_python)
-        cluster.put("filler")
-        cluster.stop("abc")
-        cluster.start("abc")
-        cluster.settle("abc")
-        client.put("due", b"", ttl=HOUR)
-        client.put("long", b"1", ttl=2 * HOUR)
-        cluster.put("filler", 40)
-        cluster.settle("abc")
-        cluster.stop("c")
-        add_an_hour(tmp_path / "c")
-        cluster.start("c", old_python)
-        for leader in "ca":
-            lead(cluster, leader)
-            for address in cluster.addresses.values():
-                with quorate.connect(f"quorate://{address}?follow=false", timeout=PATIENCE) as direct:
-                    with pytest.raises(Unsupported, match=r"(a member|member c) runs an older version"):
-                        direct.submit(op.increment("refused", ttl=HOUR)).result()
-                    assert survivors(direct) == [b"due", b"filler", b"long"]
-        for python in (old_python, sys.executable):
-            cluster.verify()
-            cluster.stop("abc")
-            assert not [line for node in cluster.nodes.values() for line in node.lines() if " ERROR " in line]
-            cluster.start("abc", python)
-            cluster.put("filler", 40)
-            cluster.settle("abc")
-        until(lambda: survivors(client) == [b"filler", b"long"])  # the note has outlasted the rollback
-        assert client.submit(op.increment("long", ttl=0.001)).result() == 2
-        assert survivors(client) == [b"filler", b"long"]
-        cluster.verify()

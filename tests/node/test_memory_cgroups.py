@@ -12,9 +12,7 @@ import pytest
 
 import quorate
 from cli.running import PATIENCE, Command
-from earlier import release
 from node.served import Served
-from polling import until
 from quorate import op
 from quorate._system import is_in_memory
 from quorate.errors import Indeterminate, LimitExceeded
@@ -186,22 +184,3 @@ def test_embedded_node_refuses_writes_and_is_not_killed(tmp_path, confined, prog
     command = [confined("a", 512 * MIB), "-c", EMBEDDED, str(tmp_path / "a"), str(program_mib)]
     expected = MemoryBudget((512 - program_mib) * MIB).capacity
     assert expected - 2 * MIB < int(subprocess.check_output(command)) < expected + 32 * MIB
-
-
-OLD_CLIENT = "import sys, quorate; quorate.connect(sys.argv[1], timeout=60).put('old', bytes(1 << 20))"
-
-
-@pytest.mark.parametrize("old_python", [release("8cc7a125")])
-def test_earlier_release_obeys_the_limit(tmp_path, confined, old_python):
-    with Served(tmp_path, SETTINGS) as cluster, quorate.connect(cluster.url, timeout=PATIENCE) as client:
-        cluster.start("ab", old_python)
-        cluster.settle("ab")
-        cluster.start("c", confined("c"))
-        until(lambda: client.limits()["store_bytes"] < BUDGET.capacity)
-        fill(cluster.url, MIB)
-        stop(cluster, "c")
-        cluster.start("c", old_python)
-        cluster.settle("abc")
-        assert cluster.command("status", "--verify").exit_code == 0
-        old = subprocess.run([old_python, "-c", OLD_CLIENT, cluster.url], capture_output=True, check=False)
-        assert b"LimitExceeded: cluster limit STORE_BYTES" in old.stderr

@@ -73,7 +73,7 @@ STAYS = {
     "the factor is small": changed(voters(disk=[1]), [2, 3], sync=SLOW / 3),
     "the others lag": changed(voters(disk=[1]), [2, 3], is_healthy=False),
     "the others have no disks": changed(voters(disk=[1]), [2, 3], is_durable=False, sync=0.0),
-    "the others are of an earlier release": {**voters(disk=[1]), 2: None, 3: None},
+    "the others have sent no report yet": {**voters(disk=[1]), 2: None, 3: None},
     "the leader reaches no majority": changed(voters(disk=[1]), [1], trips={}),
 }
 

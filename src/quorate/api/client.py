@@ -130,7 +130,7 @@ class Transaction(TransactionParts):
         """Run the transaction. It raises like :meth:`Client.put`. Conditions that do not hold are not an error.
 
         With ``reserve`` it may use the reserve of a full store, for the few writes that are needed to make room. Other
-        services, and clusters with a member of an older version, have no reserve.
+        services have no reserve.
         """
         client_session = session and session._client_session
         result = self._runner.run(self._core.commit(self, timeout, if_fence, client_session, reserve))

@@ -363,7 +363,7 @@ class Core:
         left = self.seconds(timeout)
         uses_reserve = False
         if reserve and self.backend.capabilities is QUORATE:
-            # An older member would refuse the flag again and again, which holds up the session's other commands.
+            # Before version 4, a store refuses the flag again and again, which holds up the session's other commands.
             deadline = time.monotonic() + left
             status = yield from self.backend.status(left)
             left = max(deadline - time.monotonic(), 0.0)

@@ -265,7 +265,7 @@ class Sharing:
         """Run the node here, as soon as a process that stops at the same time has let go of it."""
         while not (self._lock.is_held or self._lock.take(fcntl.LOCK_EX | fcntl.LOCK_NB)):
             if time.monotonic() >= deadline:
-                return  # a process of an earlier release runs it, and those do not lock SHARERS
+                return  # the process that runs it does not let go
             time.sleep(POLL_SECONDS)
         if not self._node.is_live and not self._runs_elsewhere():
             self._run(has_waited=True)

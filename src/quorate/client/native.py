@@ -43,7 +43,6 @@ from quorate.errors import (
     SessionLost,
     Unsupported,
 )
-from quorate.limits import VALUE_BYTES_MAX
 from quorate.node.cluster.membership import Manager
 from quorate.store import Reader, _store, commands
 from quorate.store.views import Acquisition, Expiry, Limit, Permit, Result, ResultFlag, SessionEnd, SessionView, Status
@@ -246,8 +245,7 @@ class NativeBackend(BaseBackend):
         if size <= max(VALUE_BYTES, self._value_limit):
             return None
         status = yield from self._read(Kind.STATUS, b"", messages.decode_status, timeout)
-        # Older nodes do not report the limit.
-        self._value_limit = status.get("store", {}).get("value_bytes_max", VALUE_BYTES_MAX)
+        self._value_limit = status["store"]["value_bytes_max"]
         if size <= self._value_limit:
             return None
         return error_of(Result(Status.LIMIT, ResultFlag(0), 0, int(Limit.VALUE_BYTES)))
@@ -362,10 +360,7 @@ class NativeBackend(BaseBackend):
         done = 0
         while done < len(keys):
             body = messages.expiries_query(keys[done], messages.prefix_end(keys[-1]), len(keys) - done, local=local)
-            try:
-                page = yield from self._read(Kind.QUERY, body, messages.decode_expiries, timeout)
-            except InvalidArgument:
-                raise Unsupported("a node runs an older version, which does not report when keys expire") from None
+            page = yield from self._read(Kind.QUERY, body, messages.decode_expiries, timeout)
             if not page:
                 break
             expiries |= page
@@ -389,10 +384,7 @@ class NativeBackend(BaseBackend):
         while True:
             body = messages.permit_names_query(start, end, limit and limit - len(names))
             left = deadline - time.monotonic()
-            try:
-                page, start = yield from self._read(Kind.QUERY, body, messages.decode_permit_names, left)
-            except InvalidArgument:
-                raise Unsupported("the leader runs an older version, which cannot list locks; upgrade it") from None
+            page, start = yield from self._read(Kind.QUERY, body, messages.decode_permit_names, left)
             names += page
             if not start or 0 < limit <= len(names):
                 return names
@@ -595,10 +587,10 @@ class NativeBackend(BaseBackend):
         name, at, _ = self._label.partition("@")
         return name if at else ""
 
-    def client_bytes(self, timeout: float) -> Flow[int | None]:
-        """Return how many bytes count toward this client's limit, or None if the node is too old to report that."""
+    def client_bytes(self, timeout: float) -> Flow[int]:
+        """Return how many bytes count toward this client's limit."""
         status = yield from self._read(Kind.STATUS, f"{self.client_name}@".encode(), messages.decode_status, timeout)
-        size: int | None = status.get("client", {}).get("bytes")
+        size: int = status["client"]["bytes"]
         return size
 
     def largest_clients(self, count: int, timeout: float) -> Flow[list[messages.ClientUse]]:
@@ -607,7 +599,7 @@ class NativeBackend(BaseBackend):
             return (yield from self._read(Kind.QUERY, messages.clients_query(count), messages.decode_clients, timeout))
         except InvalidArgument:
             raise Unsupported(
-                "a member runs an older version, which does not show what clients use; upgrade all members first"
+                "the cluster counts what clients use only after all members have run; start them"
             ) from None
 
     def _manager(self) -> Manager:

@@ -128,7 +128,7 @@ async def _plan_release(client: Client, query: Query) -> Action:
         title = f"Release {subject} from the holder with token {token}"
         consequence = (
             "The next waiter gets it at once. The holder keeps running until it notices, so only resources that "
-            "check the fencing token are safe. A holder that runs Quorate 0.8 may have a full lease without saying so."
+            "check the fencing token are safe."
         )
     back = link("coordination", namespace=query.get("namespace"))
     return Action(title, consequence, back, lambda: client.lock(name).force_release("released in the console", token))

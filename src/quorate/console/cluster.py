@@ -142,7 +142,7 @@ class Monitor:
         return [
             {"name": limit.name.lower(), "used": member["store"][field], "limit": member["limits"][str(limit.value)]}
             for field, limit in _LIMITS.items()
-            if field in member.get("store", ()) and str(limit.value) in member.get("limits", ())  # not in Quorate 0.1
+            if "store" in member
         ]
 
     def _find_alarms(self) -> Iterator[str]:

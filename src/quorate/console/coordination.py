@@ -79,12 +79,7 @@ async def _permits(client: Client, prefix: bytes, start: bytes) -> Document:
         return {"name": name.removeprefix(core.prefix), "kind": _KINDS[permit.kind], "permit": permit, "claims": queue}
 
     first, end = range_of("", "", prefix, core.prefix)
-    try:
-        names = await run(core.backend.permit_names(max(first, start), end, PAGE_ROWS + 1, core.timeout))
-    except Unsupported:
-        if not prefix:
-            raise Unsupported("Nodes of Quorate 0.1 cannot list locks. Search for a full name.") from None
-        names = [first]
+    names = await run(core.backend.permit_names(max(first, start), end, PAGE_ROWS + 1, core.timeout))
     rows = await asyncio.gather(*map(describe, names[:PAGE_ROWS]))
     return {"rows": [row for row in rows if row], "next": names[PAGE_ROWS] if names[PAGE_ROWS:] else None}
 
@@ -128,10 +123,7 @@ async def _keys(client: Client, prefix: bytes, start: bytes) -> Document:
     for first, end in spans:
         if not end or start < end:
             keys += await client.range(max(first, start), end, limit=PAGE_ROWS + 1)
-    try:
-        expiries = await client._runner.run(client._core.expiries([row.key for row in keys[:PAGE_ROWS]], False, None))
-    except Unsupported:
-        expiries = None
+    expiries = await client._runner.run(client._core.expiries([row.key for row in keys[:PAGE_ROWS]], False, None))
     rows = [
         {
             "key": row.key, "size": len(row.value), "revision": row.mod_revision, "session": row.session,

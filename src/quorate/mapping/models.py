@@ -340,7 +340,7 @@ def _metadata(hint: Any) -> tuple[Any, ...]:
 
 
 def is_excluded(record: Any, name: str) -> bool:
-    """Return whether pydantic leaves out a field of a standard dataclass, as the digests of Quorate 0.2 did."""
+    """Return whether pydantic leaves out a field of a standard dataclass, as some stored digests do."""
     if hasattr(record, "__pydantic_fields__") or name not in (excluded := _excluded_fields(record.__class__)):
         return False
     return excluded[name] is None or bool(excluded[name](getattr(record, name)))

@@ -23,7 +23,7 @@ CLAIMS_MAX: Final = 100
 NAMED_MAX: Final = 3
 """Holders that an error message names."""
 TIME_MAX_MS: Final = 253_402_300_799_999
-"""The end of the year 9999, the last that datetime can show. Release 0.1 stored any time that a client sent."""
+"""The end of the year 9999, the last that datetime can show. Old data may have any time that a client sent."""
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class Claim:
 
     ``session`` owns the place, and ``label`` describes its client. ``token`` is 0 for a waiter. ``since`` is the time
     of the grant or of the request, by the clock of a client. ``units`` is the part of the capacity, and ``value`` the
-    value of a leader. ``full_lease`` says that the place outlives its process; clients up to 0.8 do not report that.
+    value of a leader. ``full_lease`` says that the place outlives its process.
     """
 
     session: int

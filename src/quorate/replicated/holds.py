@@ -87,7 +87,7 @@ def _prefixes(context: RecipeContext) -> list[bytes]:
 def _progress(context: RecipeContext, home: bytes, timeout: float) -> Flow[str]:
     """Return a text that changes with each snapshot of an object, or "" if it was deleted.
 
-    Replicas of earlier releases remove no note. Revisions would not do, because a restore changes them.
+    A replica may stop before it has removed the note. Revisions would not do, because a restore changes them.
     """
     if (identity := (yield from context.backend.get(home + OBJECT, False, timeout))) is None:
         return ""

@@ -249,7 +249,7 @@ class SessionView:
 
     @property
     def full_lease(self) -> bool:
-        """Whether the session is known to have a full lease. Clients up to 0.8 do not say so."""
+        """Whether the session has a full lease."""
         return self.nonce.endswith(FULL_LEASE_SUFFIX)
 
 

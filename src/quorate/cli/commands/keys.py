@@ -21,7 +21,6 @@ from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import KEY, Seconds
 from quorate.cli.output.formats import document, print_json, readable
 from quorate.cli.output.tables import aligned
-from quorate.errors import Unsupported
 from quorate.store import KeyValue
 from quorate.store.views import Expiry
 
@@ -42,12 +41,7 @@ def _consistency(local: bool) -> Any:
 
 
 def _expiries(client: Client, entries: list[KeyValue], local: bool, timeout: float) -> dict[bytes, Expiry | None]:
-    try:
-        return client._runner.run(client._core.expiries([entry.key for entry in entries], local, timeout))
-    except Unsupported as error:
-        if sys.stderr.isatty():  # cron would mail this note for every run of a script
-            click.echo(f"note: {error}", err=True)
-        return {}
+    return client._runner.run(client._core.expiries([entry.key for entry in entries], local, timeout))
 
 
 def _entry_json(entry: KeyValue, expiry: Expiry | None, *, value: bool = True) -> dict[str, Any]:

@@ -170,7 +170,7 @@ def _query(address: str, timeout: float, secret: Secret | None, *, waits: bool) 
             _, reply = node.ask(Kind.STATUS, b"", timeout).wait()
             _, members = node.ask(Kind.MEMBERS, OWN_VIEW, timeout).wait()
         where = parse_address(address)
-        with contextlib.suppress(QuorateError, OSError):  # an earlier release passes this request to its leader
+        with contextlib.suppress(QuorateError, OSError):  # the node may have too many clients by now
             welcome, topics = read_bulletin(where, secret, timeout)
         sighting = Sighting(address, welcome or ask_one(where, secret, timeout), Membership.decode(members or b""))
         return _Answer(topics | decode_status(reply or b"") | {"cluster": sighting.welcome.cluster.hex()}, sighting)

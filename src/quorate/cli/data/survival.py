@@ -91,14 +91,9 @@ def troubles(members: list[dict[str, Any]]) -> dict[str, str]:
 
 
 def describe_settings(members: list[dict[str, Any]]) -> Iterator[str]:
-    """Yield why the settings ``zone`` and ``voter`` do not have their effect."""
-    cards = [(member, member["peers"]) for member in members if "peers" in member and "term" in member]
-    if not any(card.get("zone") or not card.get("may_vote", True) for _, card in cards):
-        return
-    if old := sorted(member["name"] for member, card in cards if "may_vote" not in card):
-        yield f"the settings `zone` and `voter` are ignored while {' or '.join(old)} leads; upgrade from Quorate 0.9.0"
-    for member, card in cards:
-        if member["voter"] and not card.get("may_vote", True):
+    """Yield why the setting ``voter`` does not have its effect."""
+    for member in members:
+        if "term" in member and member["voter"] and not member.get("peers", {}).get("may_vote", True):
             yield f"{member['name']} has the setting voter=false, but remains a voter until another can replace it"
 
 

@@ -73,7 +73,7 @@ class Newcomer:
         """Return the address of a node with data that has contacted this one, or nothing."""
         if now < self._caller_until:
             return self._caller
-        # The knock of release 0.9 does not say whether its node has data.
+        # A card is proof too, if the knock did not say that its node has data.
         return next((address for address, card in self._discovery.cards() if card.has_data), "")
 
     def advance(self, own: Card, record: Record, now: float) -> Step:

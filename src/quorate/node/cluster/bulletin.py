@@ -66,7 +66,7 @@ class Bulletin:
 def read_bulletin(
     address: Address, secret: Secret | None, seconds: float, message: bytes = b""
 ) -> tuple[Welcome, dict[str, Any]]:
-    """Return the welcome of a node and its topics. A node of an earlier release has no topics.
+    """Return the welcome of a node and its topics. A node that refuses the question has none.
 
     A ``message`` is left for the node's Python code, and needs the rights of an operator. Raises ConfigError,
     AccessDenied or OSError.

@@ -250,7 +250,7 @@ class Membership:
             nonlocal at
             length = data[at]
             at += 1 + length
-            return data[at - length : at].decode(errors="replace")  # release 0.1 accepted any bytes
+            return data[at - length : at].decode(errors="replace")  # a stored configuration may have any bytes
 
         for _ in range(count):
             (id,) = struct.unpack_from("<Q", data, at)

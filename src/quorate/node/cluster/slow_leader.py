@@ -131,7 +131,7 @@ def delays_of(voter: int, round: Round) -> dict[Cause, float]:
     partners = []
     for id, other in round.reports.items():
         if own and id != voter and id in own.trips:
-            # A voter of an earlier release only shows its round trip.
+            # A voter that has no report yet only shows its round trip.
             lateness, sync = (other.lateness, other.sync) if other else (0.0, 0.0)
             partners.append((lateness + sync + own.trips[id], lateness, sync, own.trips[id]))
     needed = len(round.reports) // 2

@@ -34,7 +34,7 @@ def is_unused(directory: Directory) -> bool:
     """Return whether the node of a directory has waited, and has stored neither an entry nor a snapshot."""
     if directory is None or not os.path.exists(Path(directory, layout.WAITING)):
         return False
-    # The mark alone proves nothing, because earlier releases ignore it.
+    # The mark alone proves nothing, because removing it may have failed.
     return replay(os.path.join(directory, layout.LOG)).last == (0, 0) and not any(
         Path(directory, layout.SNAPSHOTS).glob("*")
     )

@@ -40,7 +40,7 @@ class HistoryLog:
 
 
 def history_alarms(members: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """Yield what is wrong now, according to the statuses of all members. Those of earlier releases say nothing."""
+    """Yield what is wrong now, according to the statuses of all members."""
     for member in members:
         history = member.get("history", {})
         if history.get("differs"):
