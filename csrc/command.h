@@ -42,10 +42,10 @@ enum { COMMAND_VERSION = 1, COMMAND_HEAD = 24, NONCE_BYTES = 16 };
  *       by <= and >=; revisions may be ahead of the log's indexes
  *
  * A cluster moves up to STORE_VERSION_AUTOMATIC by itself, and further only when a command needs it. A new cluster
- * begins with STORE_VERSION_FOUNDING. */
+ * begins with STORE_VERSION_FOUNDING. Every release that may be a member supports STORE_VERSION_COMMON. */
 enum {
     STORE_VERSION = 7, STORE_VERSION_AUTOMATIC = 4, STORE_VERSION_TTL = 5, STORE_VERSION_KEPT_TTL = 6,
-    STORE_VERSION_COUNTERS = 7, STORE_VERSION_FOUNDING = 7
+    STORE_VERSION_COUNTERS = 7, STORE_VERSION_FOUNDING = 7, STORE_VERSION_COMMON = 6
 };
 
 /* Revisions stay below this, up to which every JSON parser is exact. */
@@ -156,14 +156,6 @@ const char *command_decode(const void *bytes, size_t length, uint8_t known, comm
  * why not. This function is stricter than command_decode, whose result for an entry that is in the log may never
  * change: it also refuses well-formed commands that would harm every node once committed. */
 const char *command_admit(const void *bytes, size_t length, command *out);
-
-/* Return whether command_admit might refuse a well-formed command; decided by the head alone. For a leader that
- * receives many commands which other members have decoded already. */
-static inline int command_needs_admission(const uint8_t *bytes, size_t length) {
-    if (length < COMMAND_HEAD || bytes[0] > COMMAND_VERSION) return 1;
-    return bytes[1] == OPERATION_SESSION_OPEN || bytes[1] == OPERATION_ACQUIRE || bytes[1] == OPERATION_FORCE_RELEASE ||
-           bytes[1] == OPERATION_SET_VERSION || bytes[1] == OPERATION_EXPIRE_KEYS;
-}
 
 /* Return whether an encoded command may write a key with a time to live. */
 static inline int command_has_ttl(const uint8_t *bytes, size_t length) {

@@ -15,7 +15,7 @@
  * All numbers are little-endian. A receiver passes the bytes that have arrived so far. The header is validated before
  * the payload is there, and its length is checked against the caller's limit, so that no memory is allocated for a
  * length that was not checked. Without the header's own check, a damaged length would keep the receiver waiting for a
- * payload that never ends. Releases before 0.4 take a header with that check for a damaged one.
+ * payload that never ends.
  *
  * request.h and command.h define payloads. This file must not depend on them, nor on sockets. */
 #ifndef QUORATE_FRAME_H

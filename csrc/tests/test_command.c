@@ -59,7 +59,7 @@ typedef struct small_part {
     uint8_t operation, start, end;
 } small_part;
 
-/* The rule of release 0.1, by which every log was written. */
+/* The rule of store version 1, by which every log was written. */
 static int overlap(small_part a, small_part b) {
     int a_range = a.operation == OPERATION_DELETE_RANGE, b_range = b.operation == OPERATION_DELETE_RANGE;
     if (a.operation >= OPERATION_GET || b.operation >= OPERATION_GET) return 0;
@@ -172,18 +172,18 @@ int main(void) {
 
     /* Commands that are valid in the log and may not be proposed. */
     length = put(bytes, 0, 0);
-    CHECK(!command_needs_admission(bytes, length) && !command_admit(bytes, length, &decoded));
+    CHECK(!command_admit(bytes, length, &decoded));
     bytes[0] = 2;
-    CHECK(command_needs_admission(bytes, length) && command_admit(bytes, length, &decoded));
+    CHECK(command_admit(bytes, length, &decoded));
     bytes[0] = 1;
     bytes[1] = OPERATION_SET_VERSION;
     bytes[COMMAND_HEAD] = 1;
-    CHECK(command_needs_admission(bytes, COMMAND_HEAD + 1) && !command_admit(bytes, COMMAND_HEAD + 1, &decoded));
+    CHECK(!command_admit(bytes, COMMAND_HEAD + 1, &decoded));
     bytes[COMMAND_HEAD] = 2;
     CHECK(command_admit(bytes, COMMAND_HEAD + 1, &decoded) &&
           !command_decode(bytes, COMMAND_HEAD + 1, 1, &decoded, &newer));
     length = session_open(bytes, COMMAND_TIME_MAX);
-    CHECK(command_needs_admission(bytes, length) && !command_admit(bytes, length, &decoded));
+    CHECK(!command_admit(bytes, length, &decoded));
     length = session_open(bytes, COMMAND_TIME_MAX + 1);
     CHECK(command_admit(bytes, length, &decoded) && !command_decode(bytes, length, 1, &decoded, &newer));
 

@@ -43,9 +43,9 @@ def test_invalid_limit_is_refused_and_changes_nothing(client: Any, values: dict[
     assert client.limits() == before
 
 
-def test_client_limits_are_unsupported_in_an_older_cluster() -> None:
-    """The simulated store has version 1, as in a cluster with a member of release 0.1."""
+def test_client_limits_are_unsupported_until_the_store_version_rises() -> None:
+    """The simulated store has version 1."""
     with FlowRig() as rig:
         client = rig.client()
-        with pytest.raises(Unsupported, match="some members run an older release"):
+        with pytest.raises(Unsupported, match="only after all members have run"):
             rig.run(limits.write(client.backend, {"client_bytes": 5000}, 5.0), client)

@@ -7,7 +7,6 @@ from functools import partialmethod
 
 import pytest
 
-import quorate
 from autopilot.fleet import PATIENCE, STEADY
 from cli.running import invoke
 from node.clusters import transfer
@@ -153,18 +152,6 @@ def test_voter_that_gets_voter_false_votes_until_a_spare_comes(fleet):
     fleet.settle("abd", "c")
 
 
-def test_dead_spare_does_not_hold_up_the_first_write_with_a_ttl(fleet):
-    fleet.run("abc")
-    fleet.run("d")
-    with fleet.nodes["a"].client() as client:
-        until(lambda: client.get(ROSTER_KEY), PATIENCE)
-        fleet.kill("d")
-        client.put("key", b"expires", ttl=3600, timeout=PATIENCE)
-        assert client.increment("counter", ttl=3600, timeout=PATIENCE) == 1
-    fleet.run("d")
-    assert fleet.get("d") == b"expires"
-
-
 def test_voter_that_only_restarts_is_no_newcomer(fleet):
     """Otherwise each change of a shared node's process would end the wait for a silent voter."""
     fleet.run("ab", size=2)
@@ -231,13 +218,3 @@ def test_node_that_was_removed_before_the_policy_began_stays_out(fleet):
     fleet.run("ab", size=2)
     fleet.start("c", size=2)
     fleet.waits("c", "a person has removed it")
-
-
-def test_writes_with_a_ttl_still_wait_for_a_silent_member_while_the_policy_waits(fleet):
-    """That member may return with a release that lacks `peers`."""
-    members = {name: f"127.0.0.{number}:{fleet.port}" for number, name in enumerate("abc", 2)}
-    fleet.run("abc", peers=None, members=members)
-    fleet.kill("abc")
-    fleet.run("ab")
-    with fleet.nodes["a"].client() as client, pytest.raises(quorate.Unsupported, match="member c does not answer"):
-        client.put("key", b"", ttl=60, timeout=PATIENCE)

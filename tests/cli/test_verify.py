@@ -120,12 +120,6 @@ def test_members_that_are_behind_or_ahead_are_not_compared(tmp_path):
         assert [member["result"] for member in report["members"]] == ["alone", "ahead"]
 
 
-def test_member_that_does_not_know_the_request_is_too_old(tmp_path, monkeypatch):
-    monkeypatch.setattr(digests, "digest_query", lambda index: digest_query(index)[:9] + b"\xff")
-    with Cluster(1) as cluster:
-        assert verify(cluster.leader(), tmp_path) == (1, "incomplete", {"a": "too_old"})
-
-
 def test_digests_in_the_middle_of_a_batch_leave_its_results_intact():
     def poll(client, index):
         return decode_digest(client.ask(Kind.QUERY, digest_query(index), PATIENCE).wait()[1])

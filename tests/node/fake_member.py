@@ -19,6 +19,9 @@ from quorate.raft import Message, decode, encode
 
 KIND_HELLO, KIND_RAFT, KIND_ASK, KIND_ANSWER, KIND_GOODBYE = 1, 2, 5, 6, 11
 DONE, NOT_LEADER = 1, 3
+CHECKS_HEADERS = 1
+"""A bit of the hello."""
+MEMBERS_SPEED = 7
 MEMBERS_ORIGIN = 3
 """The kind of a request that carries the origin of the sender's cluster."""
 INCARNATION = 77
@@ -42,7 +45,10 @@ class FakeMember:
         self._from_node: socket.socket | None = None
         self._to_node: socket.socket | None = None
         self.term = 0  # the term of the leader that it follows
-        self.store_version = 1  # the newest version that it claims to support; release 0.1 refuses this request
+        self.group = CHECKS_HEADERS  # of its hello
+        self.birth = 1  # of its process
+        self.speed = (DONE, b"")  # its answer to that question
+        self.store_version = 6  # the newest version that it claims to support
         self.origin = b""  # the origin of the cluster that the node sent last
 
     def __enter__(self) -> FakeMember:
@@ -56,7 +62,8 @@ class FakeMember:
     def hello(self) -> bytes:
         """Return the first frame of a connection to the node."""
         numbers = struct.pack("<QQQQ", self.id, INCARNATION, self.node.id, NEWER)
-        return frame(KIND_HELLO, b"\x01" + self.cluster + numbers)
+        process = struct.pack("<HIQ", 0, 0, self.birth)  # no endpoint, and no process id that the node would watch
+        return frame(KIND_HELLO, b"\x01" + self.cluster + numbers + process, group=self.group)
 
     def message(self, type: str, **fields: Any) -> bytes:
         """Return a frame with a Raft message."""
@@ -112,12 +119,10 @@ class FakeMember:
             if body[13:14] == bytes([MEMBERS_ORIGIN]):
                 self.origin = body[14:]
                 return False
-            known = self.store_version > 1
-            answer = bytes([DONE if known else NOT_LEADER]) + bytes(24)
-            if known:
-                answer += b"QVER" + bytes([self.store_version])
-            self._to_node.sendall(frame(KIND_ANSWER, body[:8] + answer))
-            return True
+            asks_speed = body[13:14] == bytes([MEMBERS_SPEED])
+            outcome, result = self.speed if asks_speed else (DONE, b"QVER" + bytes([self.store_version]))
+            self._to_node.sendall(frame(KIND_ANSWER, body[:8] + bytes([outcome]) + bytes(24) + result))
+            return not asks_speed
         message = decode(body)
         assert isinstance(message, Message)
         if message.type == "RequestVote":

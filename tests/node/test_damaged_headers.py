@@ -1,4 +1,4 @@
-"""A member notices a damaged header before its payload, and sends that check only to members that can read it."""
+"""A member notices a damaged header before its payload."""
 
 from __future__ import annotations
 
@@ -14,15 +14,7 @@ from quorate.node.node import NativeNode
 
 
 class Member(FakeMember):
-    """Remembers the headers of the node's frames. ``group`` is that of its hello."""
-
-    group = 0
-
-    def hello(self):
-        hello = bytearray(super().hello())
-        hello[16:24] = struct.pack("<Q", self.group)
-        hello[12:16] = struct.pack("<I", checksum(bytes(hello[:12] + hello[16:])))
-        return bytes(hello)
+    """Remembers the headers of the node's frames."""
 
     def next_header(self):
         while len(self._data) < FRAME_HEADER:
@@ -46,17 +38,15 @@ def node_and_member():
         yield node, member
 
 
-@pytest.mark.parametrize("reads_checks", [False, True])
-def test_headers_have_a_check_only_for_a_member_that_reads_it(reads_checks):
+def test_headers_have_a_check():
     with node_and_member() as (_, member):
-        member.group = int(reads_checks)
         member.connect()
         member.accept()
         kinds = set()
         while len(kinds) < 2:  # a message of Raft, and a request
             header = member.next_header()
             kinds.add(header[4])
-            assert header == with_check(header) if reads_checks else header[5:8] == bytes(3)
+            assert header == with_check(header)
 
 
 def test_damaged_length_ends_the_connection_without_a_wait_for_the_payload():

@@ -1,12 +1,9 @@
 """Nodes go back and forth between an earlier release and this build, under writes and snapshots, without an alarm."""
 
 import contextlib
-import shutil
-import signal
 import subprocess
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -16,10 +13,8 @@ from cli.running import PATIENCE
 from earlier import release
 from node.clusters import transfer
 from node.served import SHORT_LOGS, Served
-from node.test_slow_leader import STEADY
 from polling import until
 from quorate.errors import Unsupported
-from quorate.node.autopilot.documents import ROSTER_KEY
 from recipes.test_full_lease import ENDINGS, check_process
 
 pytestmark = pytest.mark.slow
@@ -66,36 +61,7 @@ def lead(cluster, name):
             transfer(client, name)
 
 
-@pytest.mark.parametrize("old_python", [release("8ff98b20")])
-def test_node_can_be_rolled_back_until_the_first_key_with_a_ttl(tmp_path, old_python):
-    with Served(tmp_path) as cluster:
-        upgrade_from(cluster, old_python)
-        cluster.put("before")
-        until(lambda: all(status["store"]["version"] == 4 for status in cluster.statuses("abc")))
-        cluster.stop("c")
-        cluster.start("c", old_python)
-        for leader in "ca":
-            lead(cluster, leader)
-            for address in cluster.addresses.values():
-                with quorate.connect(f"quorate://{address}?follow=false", timeout=PATIENCE) as client:
-                    with pytest.raises(Unsupported, match=r"(a member|member c) runs an older version"):
-                        client.put("refused", b"", ttl=3600)
-                    client.put("next", b"")
-                    assert client.get("refused") is None
-        for python in (sys.executable, old_python, sys.executable):  # refused writes are not a use
-            cluster.stop("c")
-            cluster.start("c", python)
-            cluster.put("between")
-            cluster.settle("abc")
-        with quorate.connect(cluster.url, timeout=PATIENCE) as client:
-            client.put("long", b"value", ttl=3600)
-            revision = client.put("short", b"", ttl=0.1)
-        old_client = [old_python, "-I", "-c", OLD_CLIENT, cluster.url, str(revision)]
-        assert subprocess.check_output(old_client, text=True, timeout=2 * PATIENCE) == "EXPIRE value\n"
-        cluster.verify()
-
-
-@pytest.mark.parametrize("old_python", [release("d090fc9f"), release("e1bbf8d9")])
+@each_release
 def test_node_can_be_rolled_back_until_an_increment_or_a_condition_needs_version_7(tmp_path, old_python):
     def use(client):
         yield lambda: client.increment("window", -1)
@@ -194,78 +160,3 @@ def counting(url):
         finally:
             ends.set()
         assert total.result() > 0
-
-
-@pytest.mark.parametrize("old_python", [release("d090fc9f")])
-def test_slow_leader_hands_over_only_to_an_upgraded_member_and_disturbs_no_other(tmp_path, old_python):
-    with Served(tmp_path, [f"{name}={value}" for name, value in STEADY.items()]) as cluster:
-
-        def throttle_leader():
-            """Let `a` run for a tenth of one second, and return the term and the leader that `c` knows then."""
-            for _ in range(5):
-                cluster.nodes["a"].process.send_signal(signal.SIGSTOP)
-                time.sleep(0.18)
-                cluster.nodes["a"].process.send_signal(signal.SIGCONT)
-                time.sleep(0.02)
-            [status] = cluster.statuses("c")
-            return status["term"], status["leader"]
-
-        cluster.start("a")
-        cluster.start("bc", old_python)
-        lead(cluster, "a")
-        with counting(cluster.url):
-            assert len({throttle_leader() for _ in range(10)}) == 1
-            assert not any(cluster.statuses("a")[0]["slow_leader"].values())
-            cluster.stop("b")
-            logs = list(cluster.nodes["b"].lines())
-            cluster.start("b")
-            until(lambda: throttle_leader()[1] == "b", 2 * PATIENCE)
-        cluster.logged("a", "has handed the leadership to b, because its process is slow")
-        cluster.verify()
-        cluster.stop("c")
-        assert not [line for line in (*logs, *cluster.nodes["c"].lines()) if " ERROR " in line or " WARNING " in line]
-
-
-@pytest.mark.parametrize("old_python", [release("8cc7a125")])
-def test_cluster_moves_to_peers_under_load_and_can_be_rolled_back_until_the_policy_begins(tmp_path, old_python):
-    with Served(tmp_path, SHORT_LOGS) as cluster, quorate.connect(cluster.url, timeout=PATIENCE) as client:
-
-        def restart(name, *, has_peers, loses_disk=False):
-            cluster.stop(name)
-            assert not [line for line in cluster.nodes[name].lines() if " ERROR " in line]
-            if loses_disk:
-                shutil.rmtree(tmp_path / name)
-            cluster.put("filler", 40)  # so the member needs a snapshot
-            if has_peers:
-                peers = ",".join(cluster.addresses.values())
-                cluster.start(name, joining=["--peers", peers, "--listen", cluster.addresses[name]])
-            else:
-                cluster.start(name, old_python)
-            revision = client.put("restarted", name.encode())
-            until(lambda: cluster.statuses(name)[0]["revision"] >= revision)
-
-        def leads_with_paused_policy(name):
-            with contextlib.suppress(quorate.QuorateError):
-                client.transfer_leadership(name)
-            return cluster.statuses(name)[0].get("peers", {}).get("is_paused")
-
-        def voters():
-            return {member.id for member in client.members() if member.voter}
-
-        cluster.start("abc", old_python)
-        cluster.settle("abc")
-        founders = voters()
-        with counting(cluster.url):
-            for name in "ab":
-                restart(name, has_peers=True)
-            until(lambda: leads_with_paused_policy("b"))
-            for name in "ab":
-                restart(name, has_peers=False)
-            for name in "abc":
-                assert client.get(ROSTER_KEY) is None
-                restart(name, has_peers=True)
-            until(lambda: client.get(ROSTER_KEY))
-            assert voters() == founders
-            restart("a", has_peers=True, loses_disk=True)
-            until(lambda: len(ids := voters()) == len(client.members()) == 3 and ids != founders)
-        cluster.verify()

@@ -175,20 +175,31 @@ def test_increment_keeps_a_deadline_that_was_set_through_another_node():
         assert expiry_of(first, b"k").ttl == 3600
 
 
-def test_first_use_is_refused_while_a_member_is_down():
+def test_first_ttl_needs_no_answer_of_a_member_that_is_down():
+    with upgraded() as cluster:
+        down, follower = followers(cluster)
+        down.stop()
+        with connect(follower) as client:
+            client.put("k", b"", ttl=60)
+            assert client.increment("counter", ttl=60) == 1
+        assert cluster.leader().status()["store"]["version"] == 6
+
+
+def test_first_use_of_version_7_is_refused_while_a_member_is_down():
     """It may come back with an earlier release."""
     with upgraded() as cluster:
         down, follower = followers(cluster)
         down.stop()
         for node in (follower, cluster.leader()):
             with connect(node) as client:
-                futures = [client.submit(op.put("k", b"", ttl=60)) for _ in range(20)]
+                client.put("counter", b"1", ttl=60)
+                futures = [client.submit(op.increment("counter")) for _ in range(20)]
                 client.put("plain", b"")
                 for future in futures:
                     with pytest.raises(Unsupported, match=f"member {down.name} does not answer"):
                         future.result()
-                assert client.get("k") is None
-        assert versions(cluster) == {4}
+                assert client.get("counter").value == b"1"
+        assert versions(cluster) == {5}
 
 
 def test_keys_outlive_their_client_and_expire_under_the_next_leader():

@@ -204,7 +204,7 @@ def test_change_of_segments_neither_ends_the_node_nor_touches_the_copy_at_its_pa
     assert contents() == before
 
 
-def test_node_withdraws_if_an_earlier_release_has_taken_a_new_lock(tmp_path):
+def test_node_withdraws_if_another_process_has_taken_a_new_lock(tmp_path):
     with sole(tmp_path / "a") as node, (tmp_path / "LOCK").open("w") as other:
         fcntl.flock(other, fcntl.LOCK_EX)
         (tmp_path / "LOCK").rename(tmp_path / "a" / "LOCK")

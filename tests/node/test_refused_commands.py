@@ -7,11 +7,9 @@ import struct
 import pytest
 
 from node.client_wire import DONE, MALFORMED, WireClient
-from node.clusters import PATIENT, Cluster, free_sockets, members_of, until
-from node.fake_member import FakeMember
+from node.clusters import Cluster, until
 from quorate.engine.messages import Kind
 from quorate.errors import InvalidArgument
-from quorate.node.node import NativeNode
 from quorate.store import commands
 from quorate.store.views import Result, Status
 
@@ -37,23 +35,6 @@ def test_harmful_command_of_a_client_is_refused(command: bytes) -> None:
         with pytest.raises(InvalidArgument, match="invalid command: "):
             node.ask(Kind.PROPOSE, command)
         assert node.status()["last_index"] == before
-
-
-def test_harmful_command_that_an_old_member_forwards_has_no_effect() -> None:
-    """Release 0.1 forwards such commands to its leader. The leader applies the rest of the batch."""
-    own, other = free_sockets(2)
-    members = members_of(f"127.0.0.1:{listener.getsockname()[1]}" for listener in (own, other))
-    node = NativeNode("a", 1, members, listen=own, config=PATIENT, durability="memory")
-    with node, FakeMember(node, 2, other) as follower:
-        entries = [*HARMFUL.values(), commands.put("k", "v")]
-        follower.connect()
-        follower.accept()
-        while follower.term == 0:
-            follower.follow_once()
-        follower.send("ForwardProposal", term=follower.term, id=1, entries=entries)
-        while node.reader.get("k") is None:
-            follower.follow_once()
-        assert node.running
 
 
 def test_member_name_that_is_not_utf8_is_refused() -> None:

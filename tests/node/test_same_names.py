@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from pathlib import Path
 
-from node.clusters import PATIENT, STORE_VERSION, Cluster, closed, free_sockets, members_of, until
+from node.clusters import PATIENT, Cluster, closed, free_sockets, members_of, until
 from node.fake_member import KIND_ASK, MEMBERS_ORIGIN, FakeMember, frame
 from quorate.node.cluster.membership import REQUEST_MEMBERS, member_id
 from quorate.node.node import NativeNode
@@ -59,7 +59,6 @@ def test_connection_from_another_origin_is_closed() -> None:
     with node, FakeMember(node, 2, other) as member:
         member.connect()
         member.accept()
-        member.store_version = STORE_VERSION
         while not member.origin:
             member.follow_once()
         assert member.origin != bytes(16)

@@ -1,4 +1,4 @@
-"""A cluster upgrades to the next store version by itself, once every member supports it."""
+"""A cluster upgrades to the next store version by itself."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 import quorate
-from node.clusters import PATIENT, STORE_VERSION, Cluster, free_sockets, members_of, until
-from node.fake_member import FakeMember
+from node.clusters import STORE_VERSION, Cluster, until
 from quorate.node.node import NativeNode
 from quorate.store import commands
 from quorate.store.views import RWLOCK_CAPACITY, Limit, PermitKind, Result, Status
@@ -21,38 +20,13 @@ def version(node: NativeNode) -> int:
     return int(node.status()["store"]["version"])
 
 
-def test_cluster_upgrades_to_the_newest_version() -> None:
+def test_cluster_upgrades_without_a_member_that_is_down() -> None:
     with Cluster(begins_at_clock=False) as cluster:
-        cluster.leader()
-        for node in cluster.nodes.values():
-            until(lambda node=node: version(node) == STORE_VERSION, PATIENCE)
-
-
-def test_member_without_support_for_a_version_prevents_the_upgrade() -> None:
-    """Release 0.1 refuses the request for its version. The leader repeats it and proposes nothing."""
-    own, other = free_sockets(2)
-    members = members_of(f"127.0.0.1:{listener.getsockname()[1]}" for listener in (own, other))
-    node = NativeNode("a", 1, members, listen=own, config=PATIENT, durability="memory")
-    with node, FakeMember(node, 2, other) as follower:
-        follower.connect()
-        follower.accept()
-        answered = 0
-        while answered < 3:
-            answered += follower.follow_once()
-        assert version(node) == 1
-
-
-def test_cluster_uses_the_newest_version_that_all_members_support() -> None:
-    own, other = free_sockets(2)
-    members = members_of(f"127.0.0.1:{listener.getsockname()[1]}" for listener in (own, other))
-    node = NativeNode("a", 1, members, listen=own, config=PATIENT, durability="memory")
-    with node, FakeMember(node, 2, other) as follower:
-        follower.store_version = 3
-        follower.connect()
-        follower.accept()
-        while version(node) == 1:
-            follower.follow_once()
-        assert version(node) == 3
+        for node in cluster.running:
+            node.stop()
+        for name in "ab":
+            cluster.nodes[name].start()
+        until(lambda: [version(node) for node in cluster.running] == [STORE_VERSION] * 2, PATIENCE)
 
 
 def test_new_client_of_a_full_store_writes_into_the_reserve() -> None:

@@ -228,7 +228,7 @@ def test_second_founding_with_the_same_id_is_reported_by_all(hosts, founders, is
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("python", [pytest.param(sys.executable, id="current"), release("8cc7a125")])
+@pytest.mark.parametrize("python", [pytest.param(sys.executable, id="current"), release("e1bbf8d9")])
 def test_survivor_without_its_first_mark_refuses_a_second_founding(tmp_path, python):
     with Served(tmp_path, SHORT_LOGS) as cluster:
         cluster.start("abc")
@@ -255,7 +255,7 @@ def test_survivor_without_its_first_mark_refuses_a_second_founding(tmp_path, pyt
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("python", [pytest.param(sys.executable, id="current"), release("8cc7a125")])
+@pytest.mark.parametrize("python", [pytest.param(sys.executable, id="current"), release("e1bbf8d9")])
 def test_served_node_waits_beside_a_single_node_and_then_joins_it(tmp_path, python):
     with Served(tmp_path) as cluster:
         cluster.start("a", python, ["--listen", cluster.addresses["a"]])

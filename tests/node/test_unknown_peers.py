@@ -9,10 +9,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from node.client_wire import frame
 from node.clusters import NAMES, Cluster, closed, until
 from quorate.node.node import NativeNode, cluster_of
 from quorate.raft import Message, encode
-from quorate.storage._storage import checksum
 from quorate.store import commands
 
 KIND_HELLO, KIND_RAFT = 1, 2
@@ -20,15 +20,8 @@ LAST_TERM = (1 << 62) - 1
 """A node that believed it could never be elected again."""
 
 
-def frame(kind: int, payload: bytes, *, length: int | None = None, version: int = 1, crc: int | None = None) -> bytes:
-    """Return a frame as csrc/frame.h describes it; the arguments replace single fields by wrong values."""
-    front = b"QRT" + bytes([version, kind, 0, 0, 0]) + struct.pack("<I", len(payload) if length is None else length)
-    back = struct.pack("<Q", 0) + payload
-    return front + struct.pack("<I", checksum(front + back) if crc is None else crc) + back
-
-
 def hello(cluster: bytes, sender: int, receiver: int, *, version: int = 1, index: int = 0) -> bytes:
-    return frame(KIND_HELLO, bytes([version]) + cluster + struct.pack("<QQQQ", sender, 77, receiver, index))
+    return frame(KIND_HELLO, bytes([version]) + cluster + struct.pack("<QQQQ", sender, 77, receiver, index), group=1)
 
 
 @pytest.fixture(scope="module")

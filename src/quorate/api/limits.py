@@ -42,11 +42,8 @@ def read(backend: Backend, timeout: float) -> Flow[dict[str, int]]:
     revision = yield from backend.barrier(timeout)
     while True:
         status = yield from backend.status(max(deadline - time.monotonic(), 0.0))
-        if "limits" not in status:
-            raise Unsupported("the node runs release 0.1, which does not report its limits; upgrade it first")
         if status["revision"] >= revision:
-            reported = status["limits"]  # an older node has fewer
-            return {limit.name.lower(): reported[str(int(limit))] for limit in Limit if str(int(limit)) in reported}
+            return {limit.name.lower(): status["limits"][str(int(limit))] for limit in Limit}
         if time.monotonic() >= deadline:
             raise RequestTimeout("the node that answers did not catch up with the cluster within the timeout")
         yield Pause(0.01)
@@ -66,7 +63,7 @@ def write(backend: Backend, values: Mapping[str, int], timeout: float) -> Flow[N
         raise InvalidArgument("no limit given: write for example set_limits(session_keys=20_000)")
     result = yield from backend.write(commands.set_limits(limits), timeout)
     if result.status is Status.INVALID and result.number >= Limit.CLIENT_SESSIONS:
-        raise Unsupported("some members run an older release, which has no limits for clients; upgrade them first")
+        raise Unsupported("the cluster has limits for clients only after all members have run; start them")
     if result.status is Status.INVALID:
         raise InvalidArgument("session_ttl_min_ms must not be above session_ttl_max_ms")
     checked(result)

@@ -1,10 +1,10 @@
 """The fingerprint of a founding, by which nodes and clients tell apart two clusters with the same id.
 
 It has some bits of two random values, and zeros for one that the node does not know. The *mark* of the first committed entry
-exists from the first election on, but histories forget it after many terms. The *origin* is never forgotten, but a cluster gets
-it only when all members have answered.
+exists from the first election on, but histories forget it after many terms. The *origin* is never forgotten, but it comes
+with a later entry.
 
-Hellos, welcomes and news have it in the field for the Raft group, which earlier releases ignore. node/cluster/split_brain_evidence.py reads it too.
+Hellos, welcomes and news have it in the field for the Raft group. node/cluster/split_brain_evidence.py reads it too.
 """
 
 from libc.stdint cimport uint32_t, uint64_t

@@ -10,11 +10,13 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
-from quorate.errors import InvalidArgument
+from quorate.errors import InvalidArgument, Unsupported
 from quorate.limits import KEY_BYTES_MAX
 from quorate.store.views import EventKind, Expiry
+from quorate.version import OLDEST_MEMBER
 
 __all__ = [
+    "TOO_OLD",
     "ClientUse",
     "DigestState",
     "Kind",
@@ -44,6 +46,11 @@ __all__ = [
     "session_query",
     "watch_request",
 ]
+
+TOO_OLD: Final = (
+    f"runs a release before {OLDEST_MEMBER}; upgrade all nodes to {OLDEST_MEMBER} first, or stop them all and upgrade "
+    "them at once"
+)
 
 WATCH_KEYS: Final = 1
 WATCH_PERMITS: Final = 2
@@ -312,7 +319,7 @@ def decode_watch(data: bytes) -> WatchAnswer:
 
 def decode_status(data: bytes) -> dict[str, Any]:
     """Decode the answer to STATUS. A name with a dot becomes a nested dictionary. Raises InvalidArgument for other
-    bytes.
+    bytes, and Unsupported for the status of a node whose release is too old.
 
     >>> decode_status(b"\\x01\\x00" + b"\\x03a.b" + bytes([7]) + bytes(7) + b"\\x01\\x00" + b"\\x04role\\x06leader")
     {'a': {'b': 7}, 'role': 'leader'}
@@ -329,6 +336,8 @@ def decode_status(data: bytes) -> dict[str, Any]:
                 if not isinstance(parent, dict):
                     raise InvalidArgument(f"invalid status: {group} is both a value and a group")
             parent[name] = cursor.bytes("<B").decode(errors="replace") if is_text else cursor.take("<Q")[0]
-    if "applied" in status:  # on the wire, that is a revision; in earlier releases it is the index too
+    if "applied" in status:  # on the wire, that is a revision; without `applied_index`, it is the index too
+        if "slow_leader" not in status:
+            raise Unsupported(f"the node {TOO_OLD}")
         status["revision"], status["applied"] = status["applied"], status.pop("applied_index", status["applied"])
     return status

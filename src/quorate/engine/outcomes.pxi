@@ -33,7 +33,7 @@ cdef object client_session_error(uint8_t outcome):
     if outcome == OUTCOME_DENIED:
         return AccessDenied("access denied by this client's grant; create another one with `quorate secret grant`")
     if outcome == OUTCOME_UNSUPPORTED:
-        return Unsupported("a member runs an older version, which lacks an option of this write, such as ttl; upgrade all members")
+        return Unsupported("a member runs an older version, which lacks an option of this write; upgrade all members")
     if outcome == OUTCOME_SESSION_LOST_BEFORE:
         return SessionLost("the session has ended; the request was not applied", outcome=NotHappened("not applied"))
     if outcome == OUTCOME_SESSION_LOST_AFTER:

@@ -56,9 +56,9 @@ cdef enum: # ConnectionState
 cdef cppclass Connection(Stream):
     uint8_t state         # ConnectionState
     cbool incoming
-    cbool checks_headers  # the member has said in its hello that it reads the check of a header
     cbool owes_origin     # the member's next frame must have the origin of this cluster
     uint64_t fingerprint  # of the member's founding, as in its hello
+    uint64_t ask_release_at  # when old_members.pxi asks the member next; 0: its release is supported
     uint32_t generation   # of the slot, so that an event for its previous connection is not confused with one of this
     uint64_t peer         # id of the member; 0: an incoming connection that is not identified
     uint64_t deadline     # the current handshake, frame or output must be complete by then; 0: nothing is in progress
@@ -78,6 +78,7 @@ cdef cppclass Peer:
     uint64_t retry_at
     uint64_t backoff
     uint64_t incarnation          # as in its last hello
+    uint64_t birth                # of the process that opened its last connection to this node
     uint64_t bound_incarnation    # the only one that its id may have; 0: not bound yet
     uint8_t refusal_sent          # why this node refused its last hello: a Refusal, or 0
     uint64_t foreign_incarnation  # of a node of another cluster with the same name; 0: none was met
@@ -123,7 +124,8 @@ cdef enum: # Counter
     COUNT_RECEIVED = 15
     COUNT_BYTES_SENT = 16
     COUNT_BYTES_RECEIVED = 17
-    COUNTERS = 18
+    COUNT_TOO_OLD = 18        # refused: a member of a release that is no longer supported
+    COUNTERS = 19
 
 # The process in which a member lives, by the hello on a connection.
 cdef cppclass PeerProcess:

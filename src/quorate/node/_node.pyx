@@ -165,19 +165,18 @@ from quorate.store._csrc cimport (
     END_PROCESS_EXIT,
     OPERATION_COMPACT_HISTORY,
     OPERATION_EXPIRE_KEYS,
-    OPERATION_REFUSED,
     OPERATION_SESSION_END,
     OPERATION_SESSION_OPEN,
     OPERATION_SET_VERSION,
     STORE_VERSION,
     STORE_VERSION_AUTOMATIC,
+    STORE_VERSION_COMMON,
     STORE_VERSION_TTL,
     RESULT_HEAD,
     RESULT_NUMBER,
     command,
     command_admit,
     command_frees,
-    command_needs_admission,
     command_parts,
     command_ttl_version,
     forest_bytes,
@@ -313,6 +312,7 @@ include "native/transport/resolver.pxi"          # finding the address of a memb
 include "native/transport/connections.pxi"       # slots for the connections of members
 include "native/transport/outgoing.pxi"          # connecting to members, and sending
 include "native/transport/split_brain.pxi"       # two clusters with the same id stay apart
+include "native/transport/old_members.pxi"       # members of releases that are no longer supported
 include "native/transport/handshake.pxi"         # the first frames of a connection, and proofs of a new secret
 include "native/transport/incoming.pxi"          # receiving from members
 

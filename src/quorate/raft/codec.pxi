@@ -93,7 +93,7 @@ cdef int message_encode(const NativeMessage *message, vector[uint8_t] *out) exce
     put_byte(out, VERSION)
     put_byte(out, KIND_MESSAGE)
     put_byte(out, message.type)
-    # The first bit means `quiet` in an AppendEntries, where earlier versions ignore it, and `pre_vote` elsewhere.
+    # The first bit means `quiet` in an AppendEntries, and `pre_vote` elsewhere.
     put_byte(
         out, (1 if message.pre_vote or message.quiet else 0) | (2 if message.transfer else 0) | (4 if message.success else 0)
     )

@@ -74,7 +74,7 @@ enum MessageType : uint8_t {
 enum Comparison : uint8_t { HISTORY_AGREES = 0, HISTORY_UNKNOWN, HISTORY_DIFFERS, HISTORY_OUTVOTED };
 
 /* One struct for all messages. Each comment names the message types that use the field; unused fields are 0. The names of a
- * union share one number of the byte form, to which no number can be added while earlier releases must read it. */
+ * union share one number of the byte form, to which no number can be added without a new version of that form. */
 struct Message {
     uint8_t type = 0;
     bool pre_vote = false;     /* RequestVote and its response */

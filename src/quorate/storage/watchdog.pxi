@@ -6,7 +6,7 @@ files up by their paths, as the next start would:
     the directory, log/, the active segment    must be the very files that are open
     segments, IDENTITY, the newest snapshot    must have their sizes, and the checksums that were written to them
     snapshots/                                 must exist
-    LOCK                                       is created and locked again, because releases up to 0.7 know no other lock
+    LOCK                                       is created and locked again, because some file systems lock no directory
 
 A loss is final for the log, so only proof counts. An error such as EMFILE or EACCES proves nothing, a file may have become
 obsolete during the check, and a path may be missing for a moment while someone replaces a symbolic link.
@@ -227,7 +227,7 @@ cdef const char *find_loss(Wal *wal, const vector[NeededFile] *files, string *pa
 
 
 cdef const char *lock_again(Watchdog *dog) noexcept nogil:
-    """Create and lock LOCK. Return TAKEN if an earlier release was faster, which then writes to the same log."""
+    """Create and lock LOCK. Return TAKEN if another process was faster, which then writes to the same log."""
     cdef const char *change = NULL
     cdef int fd = io_open(NULL, dog.lock_path.c_str(), O_RDWR | O_CREAT)
     if fd < 0:

@@ -127,6 +127,7 @@ cdef extern from "command.h" nogil:
         COMMAND_VERSION
         STORE_VERSION
         STORE_VERSION_AUTOMATIC
+        STORE_VERSION_COMMON
         STORE_VERSION_TTL
         STORE_VERSION_KEPT_TTL
         STORE_VERSION_COUNTERS
@@ -236,7 +237,6 @@ cdef extern from "command.h" nogil:
         view value
     const char *command_decode(const void *bytes, size_t length, uint8_t known, command *out, int *newer)
     const char *command_admit(const void *bytes, size_t length, command *out)
-    int command_needs_admission(const uint8_t *bytes, size_t length)
     int command_compare_next(const command *transaction, uint32_t *at, command_part *out)
     int command_part_next(const command *transaction, uint32_t *at, command_part *out)
     uint32_t command_parts(const uint8_t *bytes, size_t length)

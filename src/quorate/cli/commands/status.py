@@ -41,7 +41,6 @@ RESULT_WORDS: Final = {
     "behind": "not compared: it is behind, at revision {applied}; let it catch up, or raise --timeout",
     "ahead": "not compared: it has applied revision {applied}, which the leader does not have; writes may be lost",
     "busy": "not compared: it is busy with backups or writes; try again, or raise --timeout",
-    "too_old": "not compared: it runs Quorate 0.7 or earlier; upgrade it",
     "no_answer": "not compared: it does not answer",
 }
 VERDICT_WORDS: Final = {

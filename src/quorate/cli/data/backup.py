@@ -25,7 +25,6 @@ from quorate.errors import (
     AccessDenied,
     ConnectionLost,
     Indeterminate,
-    InvalidArgument,
     NoQuorum,
     NotHappened,
     NotLeader,
@@ -133,8 +132,8 @@ def _last_copies(target: Target, secret: Secret | None, timeout: float) -> tuple
 
 def _chunks(node: NativeClient, revision: int, timeout: float, progress: Progress, is_paced: bool) -> Iterator[bytes]:
     """Yield the content of one node's snapshot."""
-    store = decode_status(node.ask(Kind.STATUS, b"", timeout).wait()[1] or b"").get("store", {})
-    estimate = store.get("bytes", 0) - KEY_OVERHEAD_BYTES * store.get("keys", 0)
+    store = decode_status(node.ask(Kind.STATUS, b"", timeout).wait()[1] or b"")["store"]
+    estimate = store["bytes"] - KEY_OVERHEAD_BYTES * store["keys"]
     offset = 0
     pace = Pace()
     while True:
@@ -153,8 +152,6 @@ def _chunk(node: NativeClient, offset: int, revision: int, timeout: float) -> tu
     try:
         applied, piece = node.ask(Kind.QUERY, backup_query(offset, min_revision=revision), timeout).wait()
         return applied, piece or b""
-    except InvalidArgument:
-        raise Unsupported("it runs an older version; upgrade it, or stop it and save its directory") from None
     except Overloaded:
         if offset:
             raise Overloaded(

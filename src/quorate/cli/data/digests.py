@@ -22,11 +22,11 @@ from quorate.client._client import NativeClient
 from quorate.client.outcomes import member_error
 from quorate.engine._engine import Secret
 from quorate.engine.messages import DigestState, Kind, decode_digest, decode_status, digest_query
-from quorate.errors import AccessDenied, InvalidArgument, Overloaded, QuorateError
+from quorate.errors import AccessDenied, Overloaded, QuorateError
 
 __all__ = ["verify"]
 
-Result: TypeAlias = Literal["same", "different", "alone", "behind", "ahead", "busy", "too_old", "no_answer"]
+Result: TypeAlias = Literal["same", "different", "alone", "behind", "ahead", "busy", "no_answer"]
 
 POLL_SECONDS: Final = 0.01
 STEP_BYTES: Final = 256 << 10
@@ -54,8 +54,6 @@ class _Member:
             self.applied, answer = self.node.ask(kind, body, self.timeout).wait()
         except AccessDenied:
             raise
-        except InvalidArgument:
-            self.result = "too_old"
         except Overloaded:
             self.result = "busy"
         except QuorateError as error:

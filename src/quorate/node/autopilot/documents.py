@@ -168,8 +168,8 @@ class Card(NamedTuple):
     """Whether this run has only taken a shared node over from another process."""
     former_id: int = 0
     """See `Record`."""
-    ready_voters: tuple[int, ...] | None = None
-    """Of the leader: the voters that may report ready. Release 0.9.0 says nothing about that."""
+    ready_voters: tuple[int, ...] = ()
+    """Of the leader: the voters that may report ready."""
     troubles: tuple[tuple[int, str], ...] = ()
     """Of the leader: the voters that answer but are not healthy, each with the reason for people."""
     claims: tuple[str, ...] = ()
@@ -223,7 +223,7 @@ class Roster(NamedTuple):
     fixed_ids: tuple[int, ...] | None = None
     """The nodes that began without ``peers``, and have been members since the policy began.
 
-    Any other such node was removed before, and so by a person. Release 0.9.0 does not keep this list.
+    Any other such node was removed before, and so by a person. A stored roster may lack this list.
     """
     silences: tuple[tuple[int, int], ...] = ()
     """The id of each silent voter, and the seconds that leaders have counted. It stays empty without shared nodes."""

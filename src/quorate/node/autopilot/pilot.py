@@ -320,7 +320,7 @@ class Pilot:
         if leader is None:
             return False
         if view.standing == "voter":
-            return leader.ready_voters is None or self.record.id in leader.ready_voters
+            return self.record.id in leader.ready_voters
         return self.record.id in leader.spares or not leader.size
 
     def _govern(self, view: View, now: float) -> float:

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from quorate.engine.addresses import parse_address
-from quorate.engine.messages import Kind, decode_status
+from quorate.engine.messages import TOO_OLD, Kind, decode_status
 from quorate.errors import (
     ConfigError,
     ConnectionLost,
@@ -48,7 +48,7 @@ OWN_VIEW: Final = b"\1"
 
 ADD, PROMOTE, REMOVE, MOVE, DEMOTE = 1, 2, 3, 4, 5
 FORCE: Final = 1
-VOTER, LEAVING, CONNECTED, SELF, KNOWN, REFUSED = 1, 2, 4, 8, 16, 32
+VOTER, LEAVING, CONNECTED, SELF, KNOWN, REFUSED, OLD = 1, 2, 4, 8, 16, 32, 64
 
 RANDOM_IDS: Final = range((1 << 52) + (1 << 32), 1 << 53)
 """The ids of nodes that began with ``peers``. They are above those of `member_id`, and exact in every JSON parser."""
@@ -259,7 +259,7 @@ class Membership:
             flags, incarnation, match, silent = struct.unpack_from("<BQQQ", data, at)
             at += 25
             known = bool(flags & KNOWN)
-            trouble = None
+            trouble = TOO_OLD if flags & OLD else None
             if flags & REFUSED:
                 trouble = "came back without the data that it had, as after the loss of its disk. " + (
                     f"If its data directory was empty, run: quorate members remove {name}; quorate members add {name} "

@@ -124,28 +124,6 @@ cdef bint needs_room(const Message *message) noexcept nogil:
     return False
 
 
-cdef int disarm_commands(Message *message) noexcept nogil:
-    """Disarm forwarded commands that must not be proposed. Release 0.1 forwards them unchecked.
-
-    They get an operation that no version knows. So every member answers that the command is malformed, and the rest of the
-    batch is applied.
-    """
-    cdef const EntryRef *proposed
-    cdef uint8_t *bytes
-    cdef command decoded
-    cdef size_t i
-    for i in range(message.entries.size()):
-        proposed = &message.entries[i]
-        bytes = <uint8_t *>entry_bytes(<const entry *>proposed)
-        if (
-            proposed.length >= 2 and command_needs_admission(bytes, proposed.length)
-            and command_admit(bytes, proposed.length, &decoded) != NULL
-        ):
-            bytes[0] = 1
-            bytes[1] = OPERATION_REFUSED
-    return 0
-
-
 cdef int receive_messages(Loop *loop, uint32_t slot) except -1 nogil:
     """Pass everything that was read from a member's connection to the core."""
     cdef Event event
@@ -171,7 +149,6 @@ cdef int receive_messages(Loop *loop, uint32_t slot) except -1 nogil:
         event.message = &message
         event.mode = 0
         if message.type == FORWARD_PROPOSAL:
-            disarm_commands(&message)
             event.mode = only_frees(&message)
         loop_step(loop, &event)
 

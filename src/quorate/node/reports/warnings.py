@@ -15,6 +15,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 from quorate._inherited import DaemonThread
+from quorate.engine.messages import TOO_OLD
 from quorate.engine.queues import get_within
 from quorate.errors import QuorateError
 from quorate.node.cluster.hand_over import HandOver
@@ -39,6 +40,7 @@ WARNINGS: Final = {
     "compare --members on all nodes",
     "connections.newer_version": "refused connections: the caller speaks a newer version of the protocol; upgrade "
     "this node",
+    "connections.too_old": f"refused connections: the caller {TOO_OLD}",
     "connections.stranger": "refused connections: the caller is not a Quorate node or client",
     "connections.damaged": "refused connections: damaged data arrived; check the network",
     "connections.too_large": "refused connections: a frame is larger than allowed",
@@ -62,7 +64,8 @@ WARNINGS: Final = {
     "clients.revoked": "refused clients: the grant was revoked or the secret replaced; give the client a new grant",
     "clients.overloaded": "refused requests: this node is overloaded",
 }
-
+ABOUT_MEMBERS: Final = ("connections.not_member", "connections.too_old")
+"""For these, the warning names the member if it can."""
 
 REFUSED: Final = (
     "the cluster refuses this node, because it no longer has the data that it had as a member, as after the loss of "
@@ -161,7 +164,7 @@ class WarningLog:
                 for counter, increase in changes.report(status, time.monotonic()):
                     if counter in self._expected:
                         continue
-                    if counter != "connections.not_member" or not self._warn_of_lost_data(run):
+                    if counter not in ABOUT_MEMBERS or not self._warn_of_members(run):
                         self._warn(WARNINGS[counter], kind=counter.split(".")[1], count=increase)
             except QuorateError:
                 return  # the node has stopped
@@ -173,8 +176,8 @@ class WarningLog:
             self._check_memory_above = store_bytes + store_bytes // 10
             self._warn(f"this process may run out of memory: {describe_shortage(self._memory.capacity, store_bytes)}")
 
-    def _warn_of_lost_data(self, run: Any) -> bool:
-        """Say which members came back with other data, and what to do. Return whether there are any."""
+    def _warn_of_members(self, run: Any) -> bool:
+        """Say which members are refused, and what to do. Return whether there are any."""
         try:
             _, answer = run.ask(REQUEST_MEMBERS, OWN_VIEW, ASK_SECONDS).wait()
         except QuorateError:

@@ -8,7 +8,7 @@ cdef enum:
     BULLETIN_MESSAGES_MAX = 256        # that wait for Python; further ones are dropped, and their senders repeat them
     BULLETIN_MESSAGE_BYTES_MAX = 1024
 
-cdef const char *BULLETIN_MARK = b"QBUL"      # distinguishes the answer from a list of members, which an old node would send
+cdef const char *BULLETIN_MARK = b"QBUL"
 cdef const char *BULLETIN_LABEL = b"bulletin" # in the hello of a caller that only reads the bulletin
 
 

@@ -6,6 +6,7 @@ cdef extern from *:
     static const char *const quorate_counters[] = {
         "accepted", "connected", "flood", "stranger", "newer_version", "too_large", "damaged", "wrong_cluster", "not_member",
         "slow", "no_secret", "wrong_secret", "encrypted", "dropped", "sent", "received", "bytes_sent", "bytes_received",
+        "too_old",
     };
     static const char *const quorate_client_counters[] = {
         "welcomed", "ended", "turned_away", "wrong_cluster", "newer_version", "malformed", "too_large", "slow", "stuck",

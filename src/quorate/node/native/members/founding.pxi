@@ -1,8 +1,8 @@
 """The first command of a new cluster, which moves its revision up to the clock (store/founding.pxi).
 
 The leader appends it in the step in which it is elected, so no client's command comes before it. An empty cluster begins
-without it if a member is known to run an earlier release. The leader cannot wait for members that are down, so one that starts later
-with such a release stops at the entry, and says why.
+without it if a member is known to lack store version 7. The leader cannot wait for members that are down, so one that starts later
+without that version stops at the entry, and says why.
 """
 
 from quorate._posix cimport CLOCK_REALTIME, clock_gettime, timespec

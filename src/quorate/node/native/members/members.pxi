@@ -11,6 +11,7 @@ cdef enum:
     FLAG_SELF = 8
     FLAG_KNOWN = 16     # match index and silence come from the leader
     FLAG_REFUSED = 32   # its incarnation is not the one that its id is bound to
+    FLAG_TOO_OLD = 64   # its release is refused (old_members.pxi)
 
 
 # Endpoints
@@ -189,6 +190,8 @@ cdef int describe_member(Loop *loop, string *out, const Configuration *configura
             flags |= FLAG_CONNECTED
         if peer.refusal_sent == REFUSAL_INCARNATION:
             flags |= FLAG_REFUSED
+        elif peer.refusal_sent == REFUSAL_VERSION:
+            flags |= FLAG_TOO_OLD
     if leads and id != loop.core.id:
         progress = loop.core.progress.find(id)
         if progress != loop.core.progress.end():

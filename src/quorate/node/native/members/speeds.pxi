@@ -4,8 +4,8 @@ Nothing is sent until the leader's own commits, syncs or probes are slow. Then i
 probe (latency.pxi). A voter that the leader asks begins to ask the others too, so that each one knows its round trips. A report
 describes the voter's last round of ROUND_US. At the end of its own round, the leader leaves the reports for Python.
 
-The question is a REQUEST_MEMBERS whose id is the time, so nothing waits for the answer. Earlier releases refuse it, which still shows
-the round trip. docs/internals/formats.md describes the report.
+The question is a REQUEST_MEMBERS whose id is the time, so nothing waits for the answer. docs/internals/formats.md describes the
+report.
 """
 
 cdef enum:

@@ -2,9 +2,8 @@
 
 The rules of the store belong to a version. Replicas that follow different rules would diverge silently, so the version itself
 is an entry of the log: on every node, and in each replay, everything before it is applied by the old rules. The leader proposes
-the newest version that every member, learners included, has said that it supports. It keeps asking those that are behind its
-own program, in a form that release 0.1 answers with a refusal. Versions above STORE_VERSION_AUTOMATIC wait for their first use
-(`first_use.pxi`).
+a version above STORE_VERSION_COMMON only when every member, learners included, has said that it supports it. Versions above
+STORE_VERSION_AUTOMATIC wait for their first use (`first_use.pxi`).
 
 Since version 2 a cluster has an origin: random bytes that distinguish it from another cluster whose members have the same names, as
 staging and production often do. The entry that raises the version contains it. In a new cluster, that is the founding
@@ -19,12 +18,10 @@ ctypedef void (*answer_function)(Request *request) noexcept nogil
 cdef enum:
     VERSION_ANSWER_BYTES = 5   # the mark below, u8 store version; later versions of this answer may be longer
     VERSION_TIMEOUT_MS = 5000
-    PEERS_STORE_VERSION = 6    # that of the first release with the setting `peers`
 
-cdef const char *VERSION_MARK = b"QVER"  # distinguishes the answer from a list of members, which an old member would send
+cdef const char *VERSION_MARK = b"QVER"
 cdef uint64_t VERSION_CHECK_US = 250000  # while members are asked or a proposal is in progress
 cdef uint64_t SILENCE_MAX_US = 2000000   # how long the leader waits for the version of a member that may be starting
-cdef const char *ROSTER_KEY = b".quorate/peers"  # as in autopilot/documents.py
 
 
 cdef bint is_long_silent(Loop *loop, uint64_t id) noexcept nogil:
@@ -33,20 +30,11 @@ cdef bint is_long_silent(Loop *loop, uint64_t id) noexcept nogil:
     return at != loop.core.progress.end() and dereference(at).second.last_response_us + SILENCE_MAX_US < loop.core.now_us
 
 
-cdef uint8_t supported_version(Loop *loop, const Peer *peer) noexcept nogil:
-    """Return the newest version that a member is known to support, or 0.
-
-    A silent member may return with an earlier release. But the roster shows that all members run with `peers`, and such a cluster
-    keeps dead spares for an hour, so they must not hold up a version that every release with that setting supports.
-    """
-    if peer == NULL:
-        return 0
-    if (
-        peer.store_version == 0 and loop.members.has_hints and is_long_silent(loop, peer.id)
-        and forest_get(loop.store.trees, KEYS, ROSTER_KEY, <uint32_t>strlen(ROSTER_KEY)) != NULL
-    ):
-        return PEERS_STORE_VERSION
-    return peer.store_version
+cdef inline bint supports_version(Loop *loop, const Peer *peer, uint8_t version) noexcept nogil:
+    """Return whether a member is known to support a version. One that the store has needs no question."""
+    return version <= max(<uint8_t>STORE_VERSION_COMMON, loop.store.cluster_version) or (
+        peer != NULL and peer.store_version >= version
+    )
 
 
 cdef int answer_version(Loop *loop, Request *request) except -1 nogil:
@@ -68,10 +56,6 @@ cdef void version_answered(Request *request) noexcept nogil:
         if (request.outcome == OUTCOME_DONE and result != NULL and result.length >= VERSION_ANSWER_BYTES
                 and memcmp(result.bytes, VERSION_MARK, 4) == 0):
             peer.store_version = (<const uint8_t *>result.bytes)[4]
-            if peer.store_version >= STORE_VERSION_AUTOMATIC:  # it may be the last one; older members are asked again later
-                loop.members.next_version_check = 0
-        elif request.outcome == OUTCOME_NOT_LEADER:  # the refusal of release 0.1
-            peer.store_version = 1
     request_release(request)
 
 
@@ -137,11 +121,11 @@ cdef inline bint needs_new_version(Loop *loop) noexcept nogil:
 
 
 cdef int raise_version(Loop *loop, uint8_t wanted, uint64_t now) except -1 nogil:
-    """Propose the newest version up to `wanted` that all members support, and ask those that are behind."""
+    """Propose a version if all members support it. Otherwise ask those that are not known to."""
     cdef vector[uint64_t] ids
     cdef Peer *peer
     cdef size_t i
-    cdef uint8_t common = wanted
+    cdef bint is_supported = True
     cdef uint8_t[17] body
     loop.members.next_version_check = now + VERSION_CHECK_US
     member_ids(&loop.core.log.configurations.back().second, &ids)
@@ -149,16 +133,16 @@ cdef int raise_version(Loop *loop, uint8_t wanted, uint64_t now) except -1 nogil
         if ids[i] == loop.core.id:
             continue
         peer = find_peer(&loop.peers, ids[i])
-        if supported_version(loop, peer) >= wanted:
+        if supports_version(loop, peer, wanted):
             continue
-        common = min(common, supported_version(loop, peer))
+        is_supported = False
         if peer != NULL and not peer.version_asked:
             peer.version_asked = ask_member(loop, peer.id, MEMBERS_VERSIONS, version_answered, now)
-    if common < 2 or common < loop.store.cluster_version or (
-        common == loop.store.cluster_version and has_origin(loop.store.origin)
+    if not is_supported or wanted < loop.store.cluster_version or (
+        wanted == loop.store.cluster_version and has_origin(loop.store.origin)
     ):
         return 0
-    body[0] = common
+    body[0] = wanted
     memcpy(&body[1], loop.members.new_origin, 16)
     return propose_command(loop, OPERATION_SET_VERSION, body, sizeof(body))
 
@@ -173,7 +157,7 @@ cdef int version_tick(Loop *loop, uint64_t now) except -1 nogil:
         return 0
     found_cluster(loop)  # if the log had no room at the election
     if needs_new_version(loop) and now >= loop.members.next_version_check:
-        # A cluster that an earlier release has restored may have a later version, and still needs an origin.
+        # A restored cluster may have a later version, and still needs an origin.
         raise_version(loop, max(store.cluster_version, <uint8_t>STORE_VERSION_AUTOMATIC), now)
     if not store.due.empty() and loop.core.log.last_index == loop.applied.index:
         memset(nothing, 0, sizeof(nothing))

@@ -322,7 +322,7 @@ cdef int answer_read(Loop *loop, Request *request) except -1 nogil:
     if request_query(request.command.bytes, request.command.length, &decoded) != 0:
         return refuse_query(loop, request, OUTCOME_MALFORMED)
     if decoded.what == QUERY_CLIENTS and loop.store.cluster_version < 3:
-        return refuse_query(loop, request, OUTCOME_MALFORMED)  # not counted yet; older nodes do not know the question
+        return refuse_query(loop, request, OUTCOME_MALFORMED)  # not counted yet
     return answer_query(loop, request, &decoded)
 
 

@@ -1,8 +1,8 @@
 """Small files in the data directory, for what a node should still know after a restart, such as that a disk went back in time.
 storage/layout.py lists them.
 
-They are files of their own, so that earlier releases can still read the log and the snapshots. A node works without them, and
-then only notices less. So a note that is damaged, or is left from another incarnation, counts as missing.
+A node works without them, and then only notices less. So a note that is damaged, or is left from another incarnation, counts
+as missing.
 """
 
 cdef enum:

@@ -54,7 +54,7 @@ cdef int add_connection(Peers *peers, int fd, uint8_t state, cbool incoming, uin
             connection.begin = connection.end = connection.need = 0
             connection.sent = 0
             connection.encryption = NULL
-            connection.proof_due = 0
+            connection.proof_due = connection.ask_release_at = 0
             peers.top = max(peers.top, <uint32_t>i + 1)
             return <int>i
     net_close(fd)

@@ -114,12 +114,14 @@ cdef int receive_hello(Peers *peers, uint32_t slot, const frame *received, uint6
         if not connection.incoming or not put_possible_member(peers, id, &endpoint, now):
             return refuse_connection(peers, slot, COUNT_NOT_MEMBER, now)
         peer = find_peer(peers, id)
+    if is_old_hello(peer, received, process.started):
+        return refuse_old_member(peers, peer, slot, now)
     peer.incarnation = load_le64(at + 25)
     peer.refusal_sent = 0
     peer.endpoint = endpoint
     peer.predates_foundings = not received.group & HELLO_FOUNDS
     connection.state = OPEN
-    connection.checks_headers = received.group & HELLO_CHECKS_HEADERS
+    connection.ask_release_at = now if connection.incoming and peer.predates_foundings else 0
     connection.fingerprint = received.group
     connection.deadline = 0
     if process.process:
@@ -134,6 +136,7 @@ cdef int receive_hello(Peers *peers, uint32_t slot, const frame *received, uint6
         return queue_origin(peers, slot) if has_origin(peers.origin) else 0
     peers.unidentified -= 1
     connection.peer = id
+    peer.birth = process.started
     old = peer.incoming
     peer.incoming = <int>slot
     if old >= 0:
@@ -149,10 +152,7 @@ cdef int receive_hello(Peers *peers, uint32_t slot, const frame *received, uint6
 
 
 cdef int queue_origin(Peers *peers, uint32_t slot) except -1 nogil:
-    """Tell a member the origin of this cluster, before any Raft message.
-
-    The hello cannot contain it, because release 0.1 ignores the address in a hello that is longer than it expects.
-    """
+    """Tell a member the origin of this cluster, before any Raft message."""
     cdef Connection *connection = &peers.connections[slot]
     cdef uint8_t[ORIGIN_BYTES] payload
     memset(payload, 0, sizeof(payload))

@@ -204,6 +204,8 @@ cdef int next_message(Peers *peers, uint32_t slot, uint64_t now, Message *messag
             continue
         if connection.incoming:
             connection.deadline = 0
+        if connection.ask_release_at and check_release(peers, slot, &received, now):
+            continue
         if connection.incoming and is_origin_frame(&received):
             check_origin(peers, slot, received.payload + 14, now)
             continue

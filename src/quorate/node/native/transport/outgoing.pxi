@@ -23,7 +23,7 @@ cdef enum:
     HELLO_PROCESS_BYTES = 12    # the process, after the endpoint
     HELLO_MAX = 600             # largest hello, of a member or a client
     HELLO_VERSION = 1
-    HELLO_CHECKS_HEADERS = 1    # a bit in the group of a hello's frame, which releases before 0.4 ignore
+    HELLO_CHECKS_HEADERS = 1    # a bit in the group of a hello's frame: the sender reads the check of a header
     HELLO_FOUNDS = 2            # another one: the sender can apply a founding
     ORIGIN_BYTES = 30           # u64 0, u32 0, REQUEST_MEMBERS, MEMBERS_ORIGIN, the origin: a request that is never answered
     CHUNK_BEFORE_HELLO = 1024   # to receive into before the hello
@@ -291,8 +291,7 @@ cdef int send_message(Peers *peers, const Message *message, uint64_t now) except
         peers.counters[COUNT_DROPPED] += 1
         return PEERS_FULL
     frame_encode(connection.out.data() + start, KIND_RAFT, message.group, &part, 1)
-    if connection.checks_headers:
-        frame_check_header(connection.out.data() + start)
+    frame_check_header(connection.out.data() + start)
     peers.counters[COUNT_SENT] += 1
     if peer.asked_at == 0 and expects_answer(message):
         peer.asked_at = now
@@ -305,8 +304,7 @@ cdef int output_peer_frame(Connection *connection, uint8_t kind, const uint8_t *
     """Add a frame to the output of an open connection."""
     cdef size_t start = connection.out.size()
     output_frame(&connection.out, kind, payload, length)
-    if connection.checks_headers:
-        frame_check_header(connection.out.data() + start)
+    frame_check_header(connection.out.data() + start)
     return 0
 
 

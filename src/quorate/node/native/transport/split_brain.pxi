@@ -87,8 +87,8 @@ cdef bint is_foreign(Peers *peers, const Peer *peer, const frame *hello) noexcep
 cdef bint must_show_origin(Peers *peers, const Peer *peer, const frame *hello) noexcept nogil:
     """Return whether a sender with a new incarnation has yet to show that its newer configuration is one of this cluster.
 
-    A member that was added again has the origin. Nodes that founded anew without this one have none, and before release 0.9
-    they have no fingerprint either.
+    A member that was added again has the origin. Nodes that founded anew without this one have none, and no fingerprint
+    either until they know of a committed entry.
     """
     cdef uint64_t incarnation = load_le64(hello.payload + 25)
     return (

@@ -1,11 +1,11 @@
 """The first write that needs a later store version, such as one with a time to live, raises that version.
 
-A release cannot read the data of a later store version. So versions 5 to 7 each wait until they are needed, and until then a
-node can be rolled back.
+A release cannot read the data of a later store version. So a version waits until it is needed, and until then a node can be
+rolled back. Every member supports versions 5 and 6, but a cluster may not have them yet, and its leader may not raise them unasked.
 
 Before that version is applied, a node appends no such write. It refuses the write for now, and tells the leader, which raises the
 version. The client's session sends the write again, as it does during an election, so its commands keep their order. If a member
-prevents the upgrade, the refusal is final. Its outcome is then that of earlier releases, which cannot read the command.
+prevents the upgrade, the refusal is final.
 
 An increment without a time to live looks the same in all versions, but only from version 7 on does it keep its key's deadline. So
 it needs that version if the key has a time to live in this node's store, or is about to get one through this node. Likewise,
@@ -96,13 +96,8 @@ cdef inline bint is_first_use(Loop *loop, const Request *request) noexcept nogil
     return loop.store.cluster_version < needed_version(loop, request)
 
 
-cdef int describe_obstacle(const Peer *peer, uint8_t version, bint is_silent, string *why) except -1 nogil:
-    if version == STORE_VERSION_TTL:
-        why.assign(b"cannot write a key with a ttl before all members support it: member ")
-    elif version == STORE_VERSION_KEPT_TTL:
-        why.assign(b"cannot increment a key with a ttl before all members support it: member ")
-    else:
-        why.assign(b"cannot compare numbers, or keep or add a deadline in an increment, before all members support it: member ")
+cdef int describe_obstacle(const Peer *peer, bint is_silent, string *why) except -1 nogil:
+    why.assign(b"cannot compare numbers, or keep or add a deadline in an increment, before all members support it: member ")
     why.append(peer.name)
     if is_silent:
         why.append(b" does not answer; start it, or remove it")
@@ -115,12 +110,10 @@ cdef int find_obstacle(Loop *loop, uint8_t version, string *why) except -1 nogil
     """On the leader, return in `why` which member prevents the upgrade, or nothing if none is known to."""
     cdef ordered_map[uint64_t, Progress].iterator at = loop.core.progress.begin()
     cdef const Peer *peer
-    cdef uint8_t supported
     while at != loop.core.progress.end():
         peer = find_peer(&loop.peers, dereference(at).first)
-        supported = supported_version(loop, peer)
-        if peer != NULL and supported < version and (supported or is_long_silent(loop, peer.id)):
-            return describe_obstacle(peer, version, peer.store_version == 0, why)
+        if peer != NULL and not supports_version(loop, peer, version) and (peer.store_version or is_long_silent(loop, peer.id)):
+            return describe_obstacle(peer, peer.store_version == 0, why)
         postincrement(at)
     return 0
 
@@ -155,8 +148,8 @@ cdef void first_use_answered(Request *request) noexcept nogil:
     first_use.obstacle_until = clock_microseconds() + OBSTACLE_VALID_US
     if request.outcome == OUTCOME_MALFORMED and request.result != NULL:
         first_use.obstacle.assign(<const char *>request.result.bytes, request.result.length)
-    elif request.outcome == OUTCOME_DONE and leader != NULL:  # an earlier release answers with the list of members
-        describe_obstacle(leader, first_use.obstacle_version, False, &first_use.obstacle)
+    elif request.outcome == OUTCOME_DONE and leader != NULL:  # a leader that lacks the version sends the list of members
+        describe_obstacle(leader, False, &first_use.obstacle)
     request_release(request)
 
 

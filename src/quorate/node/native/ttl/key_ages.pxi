@@ -4,7 +4,7 @@ While the store has such keys, every member records when it applied which entry 
 note AGES. Once in each term, the leader and each other member ask each other for theirs. So a member that is new, or was down,
 learns of the time that it has missed. Only the time in which no member runs is not counted.
 
-None of this is in the log or in a snapshot. Earlier releases ignore the note, and have no ages in their answer.
+None of this is in the log or in a snapshot.
 
     ages   "QAGE", u64 term and mark of the last checkpoint's entry, the checkpoints
 
@@ -99,8 +99,8 @@ cdef int answer_ages(Loop *loop, Request *request) except -1 nogil:
 cdef void ages_answered(Request *request) noexcept nogil:
     """A member has sent its ages, or its connection is gone."""
     cdef Loop *loop = <Loop *>request.owner
-    cdef bint is_settled = request.outcome in (OUTCOME_DONE, OUTCOME_NOT_LEADER)  # the latter from an earlier release
-    if request.outcome == OUTCOME_DONE and request.result != NULL:
+    cdef bint is_settled = request.outcome == OUTCOME_DONE
+    if is_settled and request.result != NULL:
         is_settled = adopt_ages(loop, <const uint8_t *>request.result.bytes, request.result.length)
     if not is_settled:
         loop.key_ages.asked.erase(request.tag)
