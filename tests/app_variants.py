@@ -60,7 +60,7 @@ class Variant:
             if self.loop == "uvloop":
                 import uvloop
 
-                for module in asyncio, asyncio.events:  # not with a policy, which Python 3.14 deprecates
+                for module in asyncio, asyncio.events:  # not with a policy, which Python deprecates
                     monkeypatch.setattr(module, "new_event_loop", uvloop.new_event_loop)
             if self.store == "postgres":
                 monkeypatch.setenv("QUORATE_APP_STORE", request.getfixturevalue("_variant_database").store_url())

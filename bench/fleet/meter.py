@@ -54,7 +54,7 @@ class Meter:
         self._wakeups = resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw
         self._began_at, self._processor_seconds = time.monotonic(), time.process_time()
         if counts_calls:
-            self._profile.enable(builtins=False)  # Python 3.14 ignores the same argument of the constructor
+            self._profile.enable(builtins=False)  # Python ignores the same argument of the constructor
 
     def stop(self, profile_file: str | None) -> tuple[Cost, float]:
         """Return the cost, and the seconds that have passed."""

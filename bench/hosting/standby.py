@@ -1,7 +1,7 @@
 """The part `standby`: how writes add up over processes if each commit waits for a distant synchronous standby.
 
 Each process makes one write at a time, while workers run the tasks. The workers keep up if the last task runs soon
-after the last write. It needs `pip install django django-tasks 'psycopg[binary]'`.
+after the last write. It needs `pip install django 'psycopg[binary]'`.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ async def workers(environment: dict[str, str]) -> AsyncIterator[None]:
     """Create the outbox, and run the workers of the app and those of the Django project."""
     with python("django", "migrate", **environment) as migration:
         if await asyncio.to_thread(migration.wait):
-            raise SystemExit("the part standby needs Django: pip install django django-tasks 'psycopg[binary]'")
+            raise SystemExit("the part standby needs Django: pip install django 'psycopg[binary]'")
     with contextlib.ExitStack() as stack:
         for command in [("quorate", "app", "run", "hosting.website.app:app"), ("django", "quorate_worker")] * WORKERS:
             stack.enter_context(python(*command, "--listen=127.0.0.1:0", "--log-level=warning", **environment))

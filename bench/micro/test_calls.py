@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import contextvars
 import dataclasses
-import sys
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -144,7 +143,6 @@ def test_serve_a_frame_of_32_reads(benchmark: Any, running: q.Running) -> None:
     in_callback(running, measure)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs eager tasks")
 def test_eager_task_for_comparison(benchmark: Any, running: q.Running) -> None:
     async def nothing() -> None: ...
 

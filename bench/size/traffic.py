@@ -154,7 +154,7 @@ async def _measure_drain(proxy: CountingProxy, url: str, database: str, count: i
 async def _wait_until_empty(queue: q.TaskQueue, has_executed_all: asyncio.Event) -> None:
     """Wait without a time limit until all tasks have ended. This also returns if some were lost."""
     while True:
-        with contextlib.suppress(asyncio.TimeoutError):
+        with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(has_executed_all.wait(), STATUS_SECONDS)
             await asyncio.sleep(1.0)
         try:

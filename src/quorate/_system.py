@@ -71,18 +71,20 @@ TCP_KEEPIDLE: Final = "TCP_KEEPALIVE" if _IS_MACOS else "TCP_KEEPIDLE"
 _LEASE_CLOCK: Final[int] = getattr(time, "CLOCK_MONOTONIC_RAW" if _IS_MACOS else "CLOCK_BOOTTIME")
 _MACOS_DESCRIPTORS_MAX: Final = 10_240  # OPEN_MAX
 _PR_SET_PDEATHSIG: Final = 1
+_MFD_CLOEXEC: Final = 1
 _F_OFD_GETLK: Final = 36  # builds of Python for old systems lack these names
 _F_OFD_SETLK: Final = 37
 _RECORD_LOCK: Final = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length, pid
 _LOCK_ATTEMPTS: Final = 5
 _POLL_MILLISECONDS_MAX: Final = 2**31 - 1
 
-_prctl = _renameat2 = _malloc_trim = None
+_prctl = _renameat2 = _malloc_trim = _memfd_create = None
 if USES_LINUX:
     with contextlib.suppress(OSError, AttributeError):
         # Looked up now, because loading a library between fork and exec can deadlock.
         _prctl = ctypes.CDLL(None).prctl
         _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only in glibc
+        _memfd_create = getattr(ctypes.CDLL(None), "memfd_create", None)  # some builds of Python lack it in `os`
         _renameat2 = ctypes.CDLL(None).renameat2  # older versions of musl lack it
 
 
@@ -258,8 +260,9 @@ def temporary_parent() -> str:
 @contextlib.contextmanager
 def private_file(content: bytes) -> Iterator[str]:
     """Yield a path at which this process can read ``content``. On Linux it is in memory, and needs no directory."""
-    if USES_LINUX and hasattr(os, "memfd_create") and os.access("/proc/self/fd", os.X_OK):
-        with open(os.memfd_create("quorate"), "wb") as memory:
+    can_use_memory = USES_LINUX and os.access("/proc/self/fd", os.X_OK)
+    if can_use_memory and _memfd_create and (descriptor := _memfd_create(b"quorate", _MFD_CLOEXEC)) >= 0:
+        with open(descriptor, "wb") as memory:
             memory.write(content)
             memory.flush()
             yield f"/proc/self/fd/{memory.fileno()}"
@@ -374,14 +377,8 @@ def may_have_children() -> bool:
 def poll_child(child: int) -> int | Literal["running", "stopped"]:
     """Return the exit code of a child as :mod:`subprocess` does, or its state. Each stop is reported once.
 
-    On Linux the exit code stays to be collected, so the child's id is not reused yet. Python for macOS has the call for
-    that only since 3.13.
+    The exit code stays to be collected, so the child's id is not reused yet.
     """
-    if not USES_LINUX:
-        changed, status = os.waitpid(child, os.WNOHANG | os.WUNTRACED)
-        if not changed:
-            return "running"
-        return "stopped" if os.WIFSTOPPED(status) else os.waitstatus_to_exitcode(status)
     if ended := os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT):
         return ended.si_status if ended.si_code == os.CLD_EXITED else -ended.si_status
     with contextlib.suppress(ChildProcessError):  # it has just exited
@@ -391,12 +388,7 @@ def poll_child(child: int) -> int | Literal["running", "stopped"]:
 
 
 def wait_stopped(child: int, seconds: float) -> None:
-    """Wait until a child has stopped or ended, but at most ``seconds``. Its next ``os.waitpid`` still reports that.
-
-    Python for macOS has the call for this only since 3.13, and does not wait without it.
-    """
-    if not hasattr(os, "waitid"):
-        return
+    """Wait until a child has stopped or ended, but at most ``seconds``. Its next ``os.waitpid`` still reports that."""
     deadline = time.monotonic() + seconds
     options = os.WSTOPPED | os.WEXITED | os.WNOHANG | os.WNOWAIT
     with contextlib.suppress(ChildProcessError):  # another thread has collected its exit code

@@ -18,7 +18,6 @@ from app.support.paths import APPS
 
 SOURCE = Path(quorate.__file__).parent
 UNSAFE = {
-    r"@functools\.cached_property": "another thread may hold its lock during a fork: use _cached.py",
     r"register_at_fork\(after_in_child": "a host may skip this hook: use after_fork()",
     r"\brandom\.(?!SystemRandom)\w+\(": "a host may seed this generator, and a fork copies it: use `secrets`",
 }

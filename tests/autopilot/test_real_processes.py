@@ -81,7 +81,7 @@ def test_nine_nodes_lose_each_of_three_zones_in_turn_and_no_call_fails(tmp_path,
 
     def await_progress():
         goals = [count + 20 for count in counts]
-        until(lambda: any(job.done() for job in jobs) or all(map(int.__ge__, counts, goals)), PATIENCE)
+        until(lambda: any(job.done() for job in jobs) or all(map(int.__ge__, counts, goals, strict=False)), PATIENCE)
 
     with Servers(tmp_path, addresses) as servers, ThreadPoolExecutor() as pool:
         for name in names:

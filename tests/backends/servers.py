@@ -432,7 +432,7 @@ class Tls:
             "-days",
             "2",
         ]
-        usage = ["-addext", "keyUsage=critical,keyCertSign,cRLSign"]  # Python 3.13 and later require it
+        usage = ["-addext", "keyUsage=critical,keyCertSign,cRLSign"]  # Python requires it
         _run([*new, *usage, "-subj", "/CN=tests", "-keyout", "authority.key", "-out", str(self.authority)], folder)
         signed = ["-CA", str(self.authority), "-CAkey", "authority.key", "-addext", names]
         signed += ["-addext", "basicConstraints=critical,CA:FALSE"]
@@ -440,7 +440,7 @@ class Tls:
 
     def context(self) -> ssl.SSLContext:
         context = ssl.create_default_context(cafile=str(self.authority))
-        context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
+        context.verify_flags |= ssl.VERIFY_X509_STRICT  # Python's default
         context.load_cert_chain(self.certificate, self.key)
         return context
 

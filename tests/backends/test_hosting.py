@@ -18,7 +18,7 @@ from quorate.app.tasks.counting.figures import CountQueues
 IN_WORKER = [on_loop, in_thread, LoopStep, ThreadStep]
 SETUPS = ["nodes", "postgres", "nodes+postgres", ETCD, "zookeeper-3.8", CONSUL]
 FROZEN = "the worker w1 is frozen"
-HAS_GIL = getattr(sys, "_is_gil_enabled", lambda: True)()
+HAS_GIL = sys._is_gil_enabled()
 
 
 def on_setups(setups=SETUPS, *, gate=None):

@@ -19,7 +19,7 @@ def is_interrupted(point, function, *arguments):
     def count(frame, event, argument):
         nonlocal point
         if event == "c_return" and frame.f_code is threading.Thread.start.__code__ and argument.__name__ == "__enter__":
-            return  # here Python 3.14 itself keeps a lock of `threading`, and no later thread of the process runs
+            return  # here Python itself may keep a lock of `threading`, and no later thread of the process runs
         while frame and frame.f_code is not threading.Thread.start.__code__:
             frame = frame.f_back
         point -= frame is not None and event in ("call", "c_return")

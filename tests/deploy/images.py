@@ -1,4 +1,4 @@
-"""Docker in the box, and its images. Debian 12 with conda-forge's Python stands in for those that the box cannot pull."""
+"""Docker in the box, and its images. Debian with conda-forge's Python stands in for those that it cannot pull."""
 
 from __future__ import annotations
 

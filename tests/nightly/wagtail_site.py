@@ -12,12 +12,12 @@ import PIL.Image
 import wagtail
 from django.core.files.images import ImageFile
 from django.db import transaction
+from django.tasks import signals
 from home.models import HomePage
 from wagtail.images.models import Image
 from wagtail.models import Collection, Page, ReferenceIndex
 
 from quorate import Unreachable
-from quorate.app.django.task_api import signals
 
 PAGES = 20
 PATIENCE = 600

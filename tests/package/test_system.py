@@ -135,3 +135,9 @@ def test_child_whose_parent_has_gone_already_is_killed():
     program = "import sys; from quorate._system import die_with_parent; die_with_parent(int(sys.argv[1]))"
     codes = [subprocess.run([sys.executable, "-c", program, str(parent)]).returncode for parent in (os.getpid(), -1)]
     assert codes == [0, -signal.SIGKILL]
+
+
+def test_private_file_is_in_memory_on_linux(either_system):
+    with _system.private_file(b"key") as path:
+        assert Path(path).read_bytes() == b"key"
+        assert os.path.realpath(path).startswith("/memfd:") == _system.USES_LINUX

@@ -25,8 +25,6 @@ def run_python(*arguments, path=Path(__file__).parents[1]):
 
 def test_no_library_is_patched(postgres):
     changed = set(run_python("-m", "postgres.guest_app", "patches", postgres.limited_url()).split())
-    if (3, 11) <= sys.version_info < (3, 11, 3):
-        changed -= {"asyncio.Timeout.__aenter__", "asyncio.timeouts.Timeout.__aenter__"}
     assert not changed
 
 

@@ -25,7 +25,7 @@ REFUSE_COMMITS_OF_ZERO = [
     FOR EACH ROW WHEN (NEW.cents = 0) EXECUTE FUNCTION refuse()""",
 ]
 CONFLICTS = ["serialization_failure", "deadlock_detected", "at commit", "wrapped", "failing clean-up"]
-CONFLICTS += ["group"] * hasattr(builtins, "ExceptionGroup")
+CONFLICTS += ["group"]
 FAILURES = ["unique_violation", "lock_not_available", "undefined_table", "give up", "declared", "bug in the handler"]
 
 

@@ -135,8 +135,6 @@ async def test_code_that_escapes_its_transaction_is_stuck_and_not_repeated(name,
 )
 @in_event_loop
 async def test_any_cancel_lets_a_committed_step_register_its_compensation(shape, replays, request):
-    if shape in ("task group", "timeout") and not hasattr(asyncio, "timeout"):
-        pytest.skip("needs Python 3.11")
     anyio, app, committed, shipped = pytest.importorskip("anyio"), q.App("shop"), [], []
     shop = app.database("shop")
     after_commits(app, lambda: committed.append(True) or asyncio.Future())

@@ -28,7 +28,7 @@ def client_of(module):
     return module.connect(sys.argv[1], timeout=30) if sys.argv[1] else module.local()
 
 def refuse(thread):
-    raise RuntimeError("Python 3.12 starts no thread at its end")
+    raise RuntimeError("can't start new thread")
 
 def stand(**options):
     election = client_of(quorate).election(NAME, **options)
@@ -55,7 +55,7 @@ ENDINGS = {
     "closed loop": "loop = asyncio.new_event_loop(); loop.run_until_complete(stand_in_loop()); loop.close()",
     "no new threads": "stand(); threading.Thread.start = refuse",
     "closed loop, no new threads": (
-        "from quorate.recipes import calls; calls._EXIT_STARTS_THREADS = False; loop = asyncio.new_event_loop(); "
+        "loop = asyncio.new_event_loop(); "
         "loop.run_until_complete(stand_in_loop()); threading.Thread.start = refuse; loop.close()"
     ),
     "gevent": "stand()",

@@ -50,7 +50,7 @@ for _ in range(int(sys.argv[1])):
         signal.setitimer(signal.ITIMER_REAL, 0.0001 + draw.random() * 0.002)
         with lock:
             assert lock.held
-            # Not a `while`: on Python 3.12 and 3.13, an interruption at its jump back skips all handlers.
+            # Not a `while`: an interruption at its jump back can skip all handlers.
             sum(draw.random() for _ in range(draw.randrange(20)))
         armed = False
         counts["whole"] += 1

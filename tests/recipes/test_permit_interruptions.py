@@ -66,7 +66,7 @@ while counts["interrupted"] < wanted:
         signal.setitimer(signal.ITIMER_REAL, 0.00001 + draw.random() * within)
         with ours() as held:
             assert held.held
-            # Not a `while`: on Python 3.12 and 3.13, an interruption at its jump back skips all handlers.
+            # Not a `while`: an interruption at its jump back can skip all handlers.
             sum(draw.random() for _ in range(draw.randrange(20)))
         armed = False
         counts["whole"] += 1
@@ -133,12 +133,7 @@ def is_interrupted(name, point):
     def count(frame, event, argument):
         nonlocal point
         point -= event in ("call", "c_return")
-        if point == 0 and sys.version_info < (3, 11) and event == "call" and frame.f_lasti >= 0:
-            # If a profiler raises while Python 3.10 resumes a generator, the generator's handlers are skipped. That is
-            # not so for a signal, so raise at the next instruction.
-            frame.f_trace, frame.f_trace_opcodes = interrupt, True
-            sys.settrace(lambda *_: None)
-        elif point == 0:
+        if point == 0:
             raise KeyboardInterrupt
     def interrupt(*_):
         sys.setprofile(None)

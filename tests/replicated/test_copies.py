@@ -44,9 +44,9 @@ def closing_over(function: Any) -> Any:
 
 
 def importing_lazily(source: str) -> Any:
-    """Return the function `make` of a new module. Before Python 3.15, its imports are ordinary ones."""
+    """Return the function `make` of a new module."""
     namespace = {"__name__": __name__}
-    exec(source if sys.version_info >= (3, 15) else source.replace("lazy ", ""), namespace)
+    exec(source, namespace)
     return namespace["make"]
 
 

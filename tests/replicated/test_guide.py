@@ -49,7 +49,7 @@ def test_service_survives_a_restart_of_all_nodes() -> None:
 @pytest.mark.slow
 def test_mypy_checks_arguments_and_results(tmp_path: Path) -> None:
     program = """
-from typing_extensions import assert_type
+from typing import assert_type
 import quorate.aio
 from stock import Stock
 

@@ -481,7 +481,7 @@ def test_check_of_a_snapshot_fills_no_cached_property_of_the_state() -> None:
 
 def test_class_opens_although_a_constant_cannot_be_hashed() -> None:
     class WithConstants(Shop):
-        RATES = types.MappingProxyType({"a": 1})  # has a __hash__ that raises, from Python 3.12 on
+        RATES = types.MappingProxyType({"a": 1})  # has a __hash__ that raises
         UNSET = Decimal("sNaN")
 
     check(WithConstants())

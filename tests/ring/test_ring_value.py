@@ -572,8 +572,6 @@ def test_invalid_batches_are_refused() -> None:
 
 def test_key_that_changes_its_list_raises_an_error() -> None:
     """A key whose buffer runs Python code may shorten the list. This raises an error and does not crash."""
-    if sys.version_info < (3, 12):
-        pytest.skip("Python code can export a buffer since 3.12")
     keys: list[object] = []
 
     class Treacherous:

@@ -1,7 +1,6 @@
 """The laws detect bugs that are put into ``enqueue`` and its relay."""
 
 import collections
-import sys
 
 import pytest
 
@@ -69,9 +68,7 @@ def test_law_sees_a_bug_of_the_relay(rule, patch, story, monkeypatch):
 
 @pytest.mark.parametrize("bug", RELAY_BUGS, ids=lambda bug: bug.name)
 def test_seed_of_the_gate_catches_a_planted_bug(bug):
-    seeds = [selection.read_catching_seeds()[bug.name]]
-    if sys.version_info[:2] != (3, 11):  # the seeds are chosen on that version, and stories unfold otherwise elsewhere
-        seeds += arrivals.SEEDS
+    seeds = [selection.read_catching_seeds()[bug.name], *arrivals.SEEDS]
     with applied(bug):
         laws = (violation.law for seed in seeds for violation in judge(generate(seed)).violations)
         assert any(law in ("arrival", "once") for law in laws), "run `tests/nightly/app_stories choose`"

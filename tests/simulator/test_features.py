@@ -127,5 +127,5 @@ def test_each_request_and_each_fault_is_generated():
     assert actions - {event.action for story in stories for event in story.events} == {"search", "finish_deployment"}
     kinds = {name.removeprefix("_write_") for name in vars(Program) if name.startswith("_write_")}
     unused_kinds = kinds - {node.kind for story in stories for node in story.nodes()}
-    # Python 3.10 lacks asyncio.timeout and TaskGroup. The names on the right are helpers, not kinds of statement.
-    assert unused_kinds - {"timeout", "group"} == {"module", "limit", "method", "block"}
+    # The names on the right are helpers, not kinds of statement.
+    assert unused_kinds == {"module", "limit", "method", "block"}

@@ -1,7 +1,8 @@
 """The task of the Django project."""
 
+from django.tasks import base
+
 from peers.queues.common import note
-from quorate.app.django.task_api import base
 
 
 @base.task  # type: ignore[untyped-decorator]

@@ -43,7 +43,6 @@ __all__ = [
 T = TypeVar("T")
 _INT64 = 1 << 63
 _DECIMAL = re.compile(rb"0|-?[1-9][0-9]{0,18}")
-_COMPARE_FAILED = Status.COMPARE_FAILED  # looking up a member is slow before Python 3.12
 
 
 @dataclass(frozen=True)
@@ -259,7 +258,7 @@ def compare_and_set(
 
 def swap_of(result: Result) -> Swap:
     """Return the outcome of a compare-and-set, or raise the error of its result."""
-    if checked(result).status is _COMPARE_FAILED:
+    if checked(result).status is Status.COMPARE_FAILED:
         return Swap(False, result.number)
     return Swap(True, result.revision)
 

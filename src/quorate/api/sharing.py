@@ -29,7 +29,6 @@ from quorate._paths import real_directory, real_socket
 from quorate._system import SOCKET_PATH_BYTES_MAX, find_siblings
 from quorate.api.file_lock import FileLock
 from quorate.client.background import dispatcher_of
-from quorate.engine.interrupts import guarded
 from quorate.errors import ConfigError, QuorateError
 from quorate.node.node import NativeNode, stop_in_order_at_end
 from quorate.storage import layout
@@ -102,7 +101,7 @@ class Sharing:
         self._lock: Final = FileLock(self._directory / layout.SHARE)
         self._presence: Final = FileLock(self._directory / layout.SHARERS)
         self._is_inherited = False  # whether only a parent of this process has called start()
-        self._turn = guarded(threading.RLock())
+        self._turn = threading.RLock()
         _living.add(self)
 
     # Start
@@ -257,7 +256,7 @@ class Sharing:
                     return True
                 self._presence.release()
                 time.sleep(POLL_SECONDS)
-        except QuorateError, OSError, RuntimeError:  # Python 3.12 starts no thread at its end
+        except QuorateError, OSError, RuntimeError:  # no more threads, or the interpreter is ending
             return True
         return False
 
@@ -300,7 +299,7 @@ class Sharing:
 
     def begin_in_child(self) -> None:
         """In a forked child, which has neither the node nor the locks of its parent."""
-        self._turn = guarded(threading.RLock())
+        self._turn = threading.RLock()
         self._lock.forget_in_child()
         self._presence.forget_in_child()
         self._node.discard_inherited_store()  # the clients of a shared node read through its socket

@@ -18,7 +18,7 @@ from quorate.app.core.django_tests import refuse_real_url
 from quorate.app.running import Running
 from quorate.backends.reply import Reply
 from quorate.client.thread_loops import new_event_loop, run_forever
-from quorate.engine.interrupts import Holding, guarded
+from quorate.engine.interrupts import Holding
 from quorate.errors import ConfigError, ConnectionLost, Unreachable
 
 __all__ = ["SyncRunning"]
@@ -126,7 +126,7 @@ class _Connection:
         self.running = running
         self._loop = new_event_loop()
         self._thread = threading.Thread(target=run_forever, args=[self._loop], name="quorate.app", daemon=True)
-        self._submitting = guarded(threading.RLock())  # a signal handler or a finalizer may make a call meanwhile
+        self._submitting = threading.RLock()  # a signal handler or a finalizer may make a call meanwhile
         """Prevents submitting a call to a stopped loop, which would block the calling thread forever."""
         self._is_stopping = False
         self._thread.start()

@@ -1,8 +1,6 @@
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, Protocol, TypeVar, final
-
-from typing_extensions import disjoint_base
+from typing import Any, Protocol, TypeVar, disjoint_base, final
 
 from quorate.client import backend
 from quorate.client.flow import Flow, Step

@@ -204,7 +204,7 @@ cdef class LoopAnswers:
         self.loop, self.completions, self.cork = loop, Completions(), Cork()
 
     cdef bint is_of_running_loop(self) except -1:
-        # A task that deliver() has resumed need not ask asyncio, which makes a system call for that before Python 3.12.
+        # A task that deliver() has resumed need not ask asyncio.
         if self.delivering and self.thread == <unsigned long> PyThread_get_thread_ident() and self.generation == generation:
             return True
         return self.loop is get_running_loop()

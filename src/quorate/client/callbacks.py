@@ -16,7 +16,6 @@ from typing import Any, final
 
 from quorate._inherited import DaemonThread, rest_if_forked
 from quorate.client.reporting.exits import hide_locals_in_record
-from quorate.engine.queues import get_within
 from quorate.engine.shutdown import is_over
 from quorate.engine.slot import Slot
 
@@ -71,7 +70,7 @@ class CallbackThread:
         self._calls.put((callback, arguments))
         if not self._idle:
             return
-        if is_over():  # Python 3.11 may crash if a thread starts while the interpreter ends
+        if is_over():  # a new thread would not run while the interpreter ends
             self._work(0.0)
             return
         try:
@@ -85,7 +84,7 @@ class CallbackThread:
             return
         while True:
             try:
-                callback, arguments = get_within(calls, linger)
+                callback, arguments = calls.get(timeout=max(linger, 0))
             except queue.Empty:
                 rest_if_forked(process)
                 self._idle.put(True)

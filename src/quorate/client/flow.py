@@ -8,7 +8,6 @@ a flow can undo what it has begun.
 
 from __future__ import annotations
 
-import concurrent.futures
 import contextlib
 import inspect
 import logging
@@ -21,7 +20,7 @@ from typing import Any, Generic, Protocol, TypeAlias, TypeVar, final
 
 from quorate._forks import after_fork
 from quorate._switches import refuse_boolean
-from quorate.engine.interrupts import attempt, guarded
+from quorate.engine.interrupts import attempt
 from quorate.engine.shutdown import rest_if_over
 from quorate.errors import Indeterminate, InvalidArgument, NodeFailed, QuorateError, Rejected
 
@@ -154,7 +153,7 @@ def wait_limit(timeout: float | None) -> float | None:
 
 def not_done(timeout: float | None) -> Exception:
     """Return the error of a wait for a future. It is not a QuorateError, which would be the operation's outcome."""
-    return concurrent.futures.TimeoutError(f"the operation is still pending after {timeout} s; wait for it again")
+    return TimeoutError(f"the operation is still pending after {timeout} s; wait for it again")
 
 
 def check_callback(callback: object) -> None:
@@ -202,7 +201,7 @@ class Future(Generic[T]):
     def result(self, timeout: float | None = None) -> T:
         """Wait for the result and return it, or raise the error.
 
-        Raises ``concurrent.futures.TimeoutError`` after ``timeout`` seconds. The operation then goes on, until the
+        Raises ``TimeoutError`` after ``timeout`` seconds. The operation then goes on, until the
         timeout that was given to ``submit``.
         """
         if (error := self.exception(timeout)) is not None:
@@ -216,7 +215,7 @@ class Future(Generic[T]):
             return self._error
         self._check_process()
         if timeout is None or (limit := wait_limit(timeout)) is None:
-            with guarded(self._lock):
+            with self._lock:
                 while not self._ended:
                     self._wait()
         elif not self._wait_until(time.monotonic() + limit):

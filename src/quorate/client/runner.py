@@ -103,8 +103,8 @@ async def in_thread(function: Callable[[], T]) -> T:
         try:
             return function()
         finally:
-            # Under gevent this thread is a greenlet and sees the loop as its own. Recent releases of Python 3.13 and
-            # 3.14 then deliver the result without waking the loop, which would sleep forever.
+            # Under gevent this thread is a greenlet and sees the loop as its own. asyncio then delivers the
+            # result without waking the loop, which would sleep forever.
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(lambda: None)
 

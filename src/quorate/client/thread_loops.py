@@ -64,12 +64,11 @@ def run_forever(loop: asyncio.AbstractEventLoop) -> None:
 
 def _swap(loop: asyncio.AbstractEventLoop | None, task: asyncio.Task[Any] | None) -> _Running:
     """Set the running loop and task of this native thread, and return the previous ones."""
-    # Before Python 3.14, the current task is kept for each loop, and so follows it.
-    swap_task: Any = vars(asyncio.tasks)["_swap_current_task"] if sys.version_info >= (3, 14) else None
+    swap_task: Any = vars(asyncio.tasks)["_swap_current_task"]
     previous = asyncio._get_running_loop()
-    previous_task = swap_task(previous, None) if swap_task and previous is not None else None
+    previous_task = swap_task(previous, None) if previous is not None else None
     asyncio._set_running_loop(loop)
-    if swap_task and task is not None:
+    if task is not None:
         swap_task(loop, task)
     return previous, previous_task
 

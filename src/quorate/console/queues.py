@@ -79,7 +79,7 @@ class QueuePages:
             failures.refresh(lambda: self._read_failures(figures), rest=FAILURES_REST)
         if failures.value is None or failures.is_expired or failures.age > STALE_SECONDS:
             await failures.wait(WAIT_SECONDS)
-        with contextlib.suppress(QuorateError, asyncio.TimeoutError):  # an attempt is still shown with its id
+        with contextlib.suppress(QuorateError, TimeoutError):  # an attempt is still shown with its id
             await asyncio.wait_for(self._read_attempts(figures["attempts"]), WAIT_SECONDS)
         return {
             "figures": figures, "groups": failures.value, "groups_error": failures.error, "groups_age": failures.age,

@@ -1,9 +1,7 @@
 import os
 import socket
 from types import TracebackType
-from typing import Any, final
-
-from typing_extensions import disjoint_base
+from typing import Any, disjoint_base, final
 
 STATES: tuple[str, ...]
 LOSSES: tuple[str | None, ...]

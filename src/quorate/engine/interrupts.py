@@ -3,24 +3,17 @@
 Python runs signal handlers when a call of compiled code returns, so one can raise between ``lock.acquire()`` and the
 ``try`` that releases the lock. It runs none after a step of a compiled iterator. So here an iterator makes the call.
 
-Put a loop that ends with ``if`` into a function of its own. From Python 3.12 on, an interrupt at its jump back can miss
-the ``finally`` or ``with`` around it: python/cpython#130279.
+Put a loop that ends with ``if`` into a function of its own. An interrupt at its jump back can miss the ``finally`` or
+``with`` around it: python/cpython#130279.
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
-from itertools import repeat, starmap
 from operator import attrgetter
-from typing import Any, Final, TypeVar, cast, final
+from typing import Any, final
 
-__all__ = ["Holding", "attempt", "guarded"]
-
-M = TypeVar("M")
-
-_WITH_HAS_A_GAP: Final = sys.version_info[:2] == (3, 14)
-"""Whether a signal handler can also run between ``__enter__`` and its block: python/cpython#148874."""
+__all__ = ["Holding", "attempt"]
 
 
 def attempt(acquire: Callable[[bool, float], bool], seconds: float) -> Iterator[bool]:
@@ -34,12 +27,7 @@ def attempt(acquire: Callable[[bool, float], bool], seconds: float) -> Iterator[
     ...     if taken:
     ...         lock.release()
     """
-    return filter(None, map(acquire, [True], [seconds]))
-
-
-def guarded(manager: M) -> M:
-    """Return a compiled context manager, such as a lock, in a form that ``with`` always exits. Use it only there."""
-    return cast(M, _Guarded(manager)) if _WITH_HAS_A_GAP else manager
+    return filter(None, map(acquire, [True], [seconds], strict=True))
 
 
 @final
@@ -48,22 +36,6 @@ class _Exit(property):
 
     def __call__(self, owner: object, *exception: object) -> Any:  # ExitStack calls it through the class
         return self.__get__(owner)(*exception)
-
-
-@final
-class _Guarded:
-    __slots__ = ("_entries", "_exit")
-
-    def __init__(self, manager: Any) -> None:
-        self._entries: Iterator[Any] = starmap(manager.__enter__, repeat(()))
-        self._exit = manager.__exit__
-
-    def __enter__(self) -> Any:
-        for value in self._entries:
-            return value
-        raise StopIteration  # the loop ends only if the manager has raised this
-
-    __exit__ = _Exit(attrgetter("_exit"))
 
 
 @final

@@ -21,7 +21,4 @@ def python_module(name: str) -> list[str]:
 
     A project may have a file such as ``queue.py`` there, which would hide the module of the standard library.
     """
-    if sys.version_info >= (3, 11):
-        return [find_python(), "-P", "-m", name]
-    code = f"import sys; sys.path.remove(''); import runpy; runpy.run_module({name!r}, run_name='__main__')"
-    return [find_python(), "-c", code]
+    return [find_python(), "-P", "-m", name]

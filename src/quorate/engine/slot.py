@@ -4,9 +4,6 @@ Signal handlers, ``__del__`` and forked children run in the middle of other code
 `threading`, they wait for their own thread, or for a thread that the child does not have: a deadlock. So the code that
 they can reach consists of atomic steps, and a :class:`Slot` decides which of several callers comes first. If an object
 must be created only once, a :class:`Turn` excludes other threads, but not the thread that has the turn.
-
-Copy what others may change with ``list(items)`` or ``dict(items)``. A slice and ``copy()`` are not atomic before Python
-3.12: the garbage collector can run finalizers in the middle of them, and a change at that moment crashes the process.
 """
 
 from __future__ import annotations

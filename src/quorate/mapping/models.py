@@ -75,7 +75,7 @@ def _adapter(annotation: Any) -> Any:
     import pydantic
 
     if "by_name" not in inspect.signature(pydantic.TypeAdapter.validate_python).parameters:
-        raise ConfigError(f"pydantic {pydantic.VERSION} is too old: pip install 'pydantic>=2.11'")
+        raise ConfigError(f"pydantic {pydantic.VERSION} is too old: pip install 'pydantic>=2.14.4'")
     return pydantic.TypeAdapter(annotation)
 
 
@@ -107,7 +107,7 @@ def _without_exclusions(node: Any, classes: set[Any]) -> Any:
     """Return a part of a schema, or its copy if it has exclusions. Collects the classes of models and dataclasses."""
     if type(node) in (list, tuple):
         items = [_without_exclusions(item, classes) for item in node]
-        return node if all(map(operator.is_, items, node)) else type(node)(items)
+        return node if all(map(operator.is_, items, node, strict=False)) else type(node)(items)
     if type(node) is not dict:
         return node
     is_schema = isinstance(node.get("type"), str)  # or else it maps the names of fields to their schemas
@@ -122,7 +122,11 @@ def _without_exclusions(node: Any, classes: set[Any]) -> Any:
         for name, part in node.items()
         if not (is_schema and name in _EXCLUSIONS and part)
     }
-    return node if len(parts) == len(node) and all(map(operator.is_, parts.values(), node.values())) else parts
+    return (
+        node
+        if len(parts) == len(node) and all(map(operator.is_, parts.values(), node.values(), strict=False))
+        else parts
+    )
 
 
 def _is_serialized_as_any(schema: dict[str, Any]) -> bool:

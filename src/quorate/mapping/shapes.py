@@ -212,7 +212,7 @@ def _rewritten_json(value: Any, type: Any) -> Any:
     if isinstance(value, Decimal):
         return value if Decimal in _kinds(type) and float not in _kinds(type) else _finite(value)
     if isinstance(value, list) and typing.get_origin(bare) is tuple and len(inner) == len(value):
-        return list(map(_rewritten_json, value, inner))
+        return list(map(_rewritten_json, value, inner, strict=False))
     if isinstance(value, list):
         return [_rewritten_json(item, inner[0] if len(inner) == 1 else Any) for item in value]
     if isinstance(value, dict):

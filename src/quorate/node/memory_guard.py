@@ -25,7 +25,6 @@ from typing import Any, Final, NamedTuple
 
 from quorate._inherited import DaemonThread
 from quorate._system import release_free_memory
-from quorate.engine.queues import get_within
 from quorate.errors import QuorateError
 from quorate.node.autopilot.documents import from_json, to_json
 from quorate.node.cluster.own_keys import replace_own_key
@@ -141,7 +140,7 @@ def _guard(reference: weakref.ref[NativeNode], share: ProgramShare | None, ended
             release_free_memory(above=node.memory.limit // 2)
         del node
         with contextlib.suppress(queue.Empty):
-            get_within(ended, pause)
+            ended.get(timeout=max(pause, 0))
             return
 
 

@@ -171,7 +171,7 @@ class Database:
         return self._translate(error)
 
     def _translate(self, error: Exception, may_have_committed: bool = False) -> QuorateError:
-        reason = "it did not answer in time" if isinstance(error, asyncio.TimeoutError) else str(error)
+        reason = "it did not answer in time" if isinstance(error, TimeoutError) else str(error)
         if isinstance(error, asyncpg.PostgresError):
             # Only the main message, because the details may quote stored data.
             code, reason = error.sqlstate or "", error.args[0]

@@ -25,7 +25,6 @@ from collections.abc import Coroutine
 from typing import Any, Final, NamedTuple, final
 
 from quorate._untraced import starts_no_trace
-from quorate.client.waiting import wait_for
 from quorate.postgres.driver import asyncpg, connect
 from quorate.postgres.sql import STANDBY_WARNING_SOURCE
 from quorate.postgres.url import DatabaseUrl
@@ -99,7 +98,7 @@ class PooledConnection:
     async def is_answering(self) -> bool:
         """Return whether the server answers soon. asyncpg first completes the cancellation of an earlier statement."""
         try:
-            await wait_for(self.driver.execute("SELECT"), ANSWER_SECONDS)
+            await asyncio.wait_for(self.driver.execute("SELECT"), ANSWER_SECONDS)
         except Exception:
             return False
         return True

@@ -1,9 +1,7 @@
 import threading
 from collections.abc import Callable
 from types import TracebackType
-from typing import Any, final
-
-from typing_extensions import disjoint_base
+from typing import Any, disjoint_base, final
 
 from quorate.client.backend import ClientSession
 

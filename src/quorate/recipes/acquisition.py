@@ -59,7 +59,7 @@ class Phase(Enum):
     ABANDONED = "abandoned"
 
 
-REQUESTED, HELD, RELEASED, ABANDONED = Phase  # before Python 3.12, a lookup in the class is slow
+REQUESTED, HELD, RELEASED, ABANDONED = Phase
 
 
 class Scope(Protocol):

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import logging
 import queue
-import sys
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextvars import ContextVar
@@ -20,8 +19,6 @@ from quorate.client.flow import Flow, run
 from quorate.client.runner import AsyncRunner
 
 __all__ = ["Caller", "Outcome", "TaskCaller", "ThreadCaller"]
-
-_EXIT_STARTS_THREADS: Final = sys.version_info < (3, 12)
 
 _log = logging.getLogger("quorate.recipes")
 
@@ -106,7 +103,7 @@ class ThreadCaller(Caller):
 
 
 def _reserve_thread() -> queue.SimpleQueue[Callable[[], None]] | None:
-    """Start a thread for one later call, because Python 3.12 starts none while the program exits."""
+    """Start a thread for one later call, which must be made even if no thread can start by then."""
     calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
     try:
         DaemonThread(lambda: calls.get()(), "quorate-callback").start()
@@ -209,7 +206,7 @@ class TaskCaller(Caller):
             finally:
                 ended.set(Outcome.UNFINISHED)  # it may have needed the closed loop
 
-        reserve, self._reserve = self._reserve, None if is_vital or _EXIT_STARTS_THREADS else _reserve_thread()
+        reserve, self._reserve = self._reserve, None if is_vital else _reserve_thread()
         if self._soon(begin):
             self._call_in_loop = ended
             if reserve is not None:

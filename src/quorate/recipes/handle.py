@@ -231,7 +231,7 @@ class CancelScope:
 
     def __init__(self, task: Any) -> None:
         self._task = task
-        self._cancellations_before = task.cancelling() if hasattr(task, "cancelling") else 0  # from Python 3.11 on
+        self._cancellations_before = task.cancelling()
         self.reason: str | None = None
 
     def cancel(self, reason: str) -> None:
@@ -242,7 +242,8 @@ class CancelScope:
 
     async def exit(self, value: BaseException | None) -> BaseException | None:
         """Return the exception that leaves the block instead of ``value``: None for a cancellation by this scope."""
-        if self.reason is None or asyncio.current_task() is not self._task:
+        task = asyncio.current_task()
+        if self.reason is None or task is None or task is not self._task:
             return value  # this scope canceled nothing, or another task
         if value is None:
             # The body ended before it could be canceled. Receive the cancellation here.
@@ -250,11 +251,7 @@ class CancelScope:
                 await asyncio.sleep(0)
             except asyncio.CancelledError as error:
                 value = error
-        uncancel = getattr(self._task, "uncancel", None)
-        if uncancel is not None:
-            is_canceled_by_others = uncancel() > self._cancellations_before
-        else:
-            is_canceled_by_others = value is not None and value.args != (self.MESSAGE,)
+        is_canceled_by_others = task.uncancel() > self._cancellations_before
         return value if is_canceled_by_others or not isinstance(value, asyncio.CancelledError) else None
 
 
@@ -369,7 +366,5 @@ class HeldPermit(Handle):
 
 
 def add_note(value: BaseException, error: QuorateError) -> None:
-    """Mention a failed release with the exception that leaves the block, if Python can."""
-    add = getattr(value, "add_note", None)  # from Python 3.11 on
-    if add is not None:
-        add(f"on leaving the block: {type(error).__name__}: {error}")
+    """Mention a failed release with the exception that leaves the block."""
+    value.add_note(f"on leaving the block: {type(error).__name__}: {error}")

@@ -1,7 +1,5 @@
 from collections.abc import Callable
-from typing import Any, Self, final
-
-from typing_extensions import disjoint_base
+from typing import Any, Self, disjoint_base, final
 
 @disjoint_base
 class Gate:

@@ -19,7 +19,7 @@ cdef extern from "Python.h":
     """
     static inline size_t current_context(void) { return (size_t) PyThreadState_Get()->context; }
     """
-    # Each task has its own context. Before Python 3.12, asyncio.current_task() costs more than a whole read.
+    # Each task has its own context. Reading it is cheaper than asyncio.current_task().
     size_t current_context()
 
 cdef double YIELD_SECONDS = 0.001

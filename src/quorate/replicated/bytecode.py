@@ -34,10 +34,9 @@ _COPYING_PACKAGES: Final = frozenset({"dataclasses", "copy", "msgspec", "attr", 
 _COPIERS: Final = frozenset({"replace", "evolve", "copy", "deepcopy", "asdict", "astuple", "to_builtins"})
 _COPIES_RECORD: Final = frozenset({"vars", "__dict__", "__replace__"})
 _COPIES_DICT: Final = frozenset({"copy", "dict", "update", "DICT_UPDATE", "DICT_MERGE", "MAP_ADD"})
-_UNION: Final = frozenset({"|", "|=", "BINARY_OR", "INPLACE_OR"})  # Python 3.10 has the last two
+_UNION: Final = frozenset({"|", "|="})
 _LIBRARIES: Final = sys.stdlib_module_names | _COPYING_PACKAGES | {"quorate"}
 _CACHED_FUNCTION: Final = type(functools.cache(len))
-_LAZY_IMPORT: Final = getattr(types, "LazyImportType", None)  # new in Python 3.15
 _TABLE_ITEMS_MAX: Final = 256
 """A larger dict, list or tuple is taken for data, and not searched for functions."""
 
@@ -71,7 +70,7 @@ def popped_attributes(method: Any) -> set[str]:
 def special_methods(classes: list[type]) -> set[str]:
     """Return the names of the methods of some classes that run without being named."""
     names = {name for name, _ in _members_of(classes) if name.startswith("__")}
-    return {name for name in names if not name.startswith("__annotate")}  # a function too, from Python 3.14 on
+    return {name for name in names if not name.startswith("__annotate")}  # a function too
 
 
 def classes_near(classes: list[type]) -> list[type]:
@@ -140,7 +139,7 @@ def _meanings_of(names: set[str], function: types.FunctionType, imports: list[An
 
 def _resolved(value: Any) -> Any:
     """Return a value, or what it imports if it is a ``lazy import`` that has not been used yet."""
-    if type(value) is _LAZY_IMPORT:
+    if type(value) is types.LazyImportType:
         with contextlib.suppress(Exception):  # a command that uses it fails too, and so copies nothing with it
             return value.resolve()
     return value

@@ -130,8 +130,10 @@ class _Walk:
             left_types, right_types = set(map(type, column.lefts)), set(map(type, column.rights))
             if left_types <= SCALARS and is_exact(column.lefts, column.rights, {}):
                 continue
-            if any(map(operator.is_, column.lefts, column.rights)):
-                self._pending.appendleft(column.select(list(map(operator.is_not, column.lefts, column.rights))))
+            if any(map(operator.is_, column.lefts, column.rights, strict=False)):
+                self._pending.appendleft(
+                    column.select(list(map(operator.is_not, column.lefts, column.rights, strict=False)))
+                )
             elif len(left_types) == len(right_types) == 1:
                 yield from self._compare(column, left_types.pop(), right_types.pop())
             else:
@@ -147,8 +149,8 @@ class _Walk:
                 return
             if is_container and right is dict:
                 yield Difference(Kind.VALUE, f"{change}; use a dict", keeps_data=True)
-            elif not is_container and not all(map(_equals, column.lefts, column.rights)):
-                keeps_data = all(map(_is_conversion, column.lefts, column.rights))
+            elif not is_container and not all(map(_equals, column.lefts, column.rights, strict=False)):
+                keeps_data = all(map(_is_conversion, column.lefts, column.rights, strict=False))
                 yield Difference(Kind.VALUE, f"{change}; {column.advice}", keeps_data)
                 return
             else:
@@ -201,7 +203,7 @@ class _Walk:
             return
         items = column.items()
         if isinstance(sample, (dict, set, frozenset)) and items.lefts != items.rights:
-            orders = list(map(_in_order_of, column.lefts, column.rights))
+            orders = list(map(_in_order_of, column.lefts, column.rights, strict=False))
             stored, items = items.rights, items._replace(rights=list(chain.from_iterable(orders)))
             if isinstance(sample, dict) and stored != items.rights:
                 kind = Kind.VALUE if isinstance(sample, OrderedDict) else Kind.ORDER
@@ -284,7 +286,7 @@ def _is_plain_attribute(owner: Any, name: str) -> bool:
 def _compare_values(column: _Column) -> Iterator[Difference]:
     if is_exact(column.lefts, column.rights, {}):
         return
-    if not all(map(_equals, column.lefts, column.rights)):
+    if not all(map(_equals, column.lefts, column.rights, strict=False)):
         yield column.changed()
     elif isinstance(column.lefts[0], datetime):
         if not column.agrees_in(datetime.tzname):

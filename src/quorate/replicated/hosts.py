@@ -14,7 +14,6 @@ from typing import Any, Final, Generic, Protocol, TypeAlias, TypeVar, final
 
 from quorate.backends.reply import Reply
 from quorate.client.flow import Flow, Pause, call_logging_errors, check_callback, not_done, wait_limit
-from quorate.engine.interrupts import guarded
 from quorate.engine.shutdown import rest_if_over
 from quorate.errors import InvalidArgument, Rejected, RequestTimeout
 from quorate.mapping.spawner import TaskSpawner, ThreadSpawner
@@ -110,7 +109,7 @@ class ThreadHost:
 
     def __init__(self, runner: ThreadRunner, storage: Storage) -> None:
         self.gate: Final = Gate()
-        self.reading: Final[ThreadReading[Any]] = guarded(self.gate)
+        self.reading: Final[ThreadReading[Any]] = self.gate
         self.spawner: Final = ThreadSpawner(runner)
         self.runner: Final = runner
         self.timeout: Final = storage.timeout

@@ -21,7 +21,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final, final
 
 from quorate.client.flow import Flow
-from quorate.engine.interrupts import guarded
 from quorate.errors import Indeterminate, LimitExceeded, NotHappened, Overloaded, QuorateError, RequestTimeout
 from quorate.recipes.names import new_token
 from quorate.replicated import records
@@ -64,7 +63,7 @@ class Sender:
         self._on_full = on_full
         self._prefix = records.LOG + new_token()
         self._numbers = itertools.count()
-        self._lock = guarded(threading.RLock())  # for the next two fields; a signal handler may enter again
+        self._lock = threading.RLock()  # for the next two fields; a signal handler may enter again
         self._queued: deque[_Batch] = deque()
         self._flow: Flow[None] | None = None  # that sends the next batch
         self._sent: dict[bytes, _Batch] = {}  # by key; the thread that removes a batch settles its futures
@@ -160,7 +159,7 @@ class Sender:
 
     def abandon_after_fork(self) -> None:
         """In a forked child, end the wait for the commands of the parent."""
-        self._lock = guarded(threading.RLock())
+        self._lock = threading.RLock()
         error = Indeterminate("this command was submitted before a fork, so only the parent process gets its outcome")
         for batch in self._sent.values():
             batch.results = None

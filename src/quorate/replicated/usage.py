@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import dis
 from collections.abc import Iterator
+from functools import cached_property
 from typing import Final, NamedTuple, final
 
-from quorate._cached import cached_property
 from quorate.replicated.bytecode import (
     CONSTRUCTORS,
     Body,

@@ -20,7 +20,6 @@ from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
 from quorate.app.state.store import StateStore
 from quorate.app.stores.binding import CLUSTER
-from quorate.app.transport.waiting import wait_for
 from quorate.app.workflows.journal.records import compute_step_id
 from quorate.app.workflows.replay.program import StepContext
 from quorate.errors import QuorateError, RequestTimeout
@@ -111,7 +110,7 @@ async def drain_outboxes(workers: Sequence[Running], deadline: float) -> None:
     sources = [source for worker in workers for source in (worker.databases, worker.incoming) if source is not None]
     for relay in [relay for source in sources for relay in source.relays.values()]:
         try:
-            await wait_for(relay.catch_up(), deadline - time.monotonic())
+            await asyncio.wait_for(relay.catch_up(), deadline - time.monotonic())
         except TimeoutError:
             raise RequestTimeout(f"the app has not settled, because it still relays {relay._rows_shown}") from None
 

@@ -4,7 +4,6 @@ import asyncio
 import gc
 import os
 import random
-import sys
 import time
 import warnings
 
@@ -39,9 +38,8 @@ def wrapping_factory(former):
 
 
 FACTORIES = {"none": lambda former: former, "wrapping": wrapping_factory}
-if sys.version_info >= (3, 12):
-    FACTORIES["eager"] = lambda former: asyncio.eager_task_factory
-    FACTORIES["wrapping eager"] = lambda former: wrapping_factory(asyncio.eager_task_factory)
+FACTORIES["eager"] = lambda former: asyncio.eager_task_factory
+FACTORIES["wrapping eager"] = lambda former: wrapping_factory(asyncio.eager_task_factory)
 
 
 def install(factory):

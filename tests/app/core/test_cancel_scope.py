@@ -1,7 +1,6 @@
 """A scope swallows its own cancellation, and no other."""
 
 import asyncio
-import sys
 
 import pytest
 
@@ -11,7 +10,7 @@ from quorate.app.core.cancel_scope import CancelScope
 
 @pytest.mark.parametrize(
     ("canceled", "goes_on"),
-    [("scope", True), ("scope scope", True), ("task", False), ("scope task", sys.version_info < (3, 11))],
+    [("scope", True), ("scope scope", True), ("task", False), ("scope task", False)],
 )
 @in_event_loop
 async def test_task_goes_on_only_if_the_scope_was_canceled(canceled, goes_on):

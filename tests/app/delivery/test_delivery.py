@@ -413,8 +413,6 @@ async def test_failure_is_counted_whatever_its_class_is_called(rig, cause, monke
 @pytest.mark.parametrize("cause", ["absent", "absent in a group", "activation", "overloaded", "store"])
 @rigged
 async def test_attempt_that_quorate_prevents_is_not_counted(rig, cause, monkeypatch):
-    if "group" in cause and not hasattr(asyncio, "TaskGroup"):
-        pytest.skip("needs Python 3.11")
     monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=1))
     sender, _ = declare(rig)
     attempts = []

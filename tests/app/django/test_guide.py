@@ -2,8 +2,6 @@
 
 from pathlib import Path
 
-import django
-
 from app.support.django_project import new_project
 from package.pages import blocks
 
@@ -37,7 +35,7 @@ def test_shop_of_the_guide_passes_its_tests():
             path.unlink()
         for block in blocks(GUIDE.read_text(encoding="utf-8")):
             if block.mark.startswith("file: "):
-                text = block.text if django.VERSION >= (6, 0) else block.text.replace("django.tasks", "django_tasks")
+                text = block.text
                 with (project.folder / block.mark.removeprefix("file: ")).open("a", encoding="utf-8") as file:
                     file.write(f"\n{text}")
         (project.folder / "shop/test_periodic.py").write_text(PERIODIC_TEST, encoding="utf-8")

@@ -5,7 +5,7 @@ from app.support.django_project import TWO_SETTINGS, new_project
 TASKS = """
 from django.contrib.auth.models import User
 import quorate.app as q
-from quorate.app.django.task_api import base
+from django.tasks import base
 
 app = q.App("ported")
 

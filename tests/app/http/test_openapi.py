@@ -91,7 +91,6 @@ def test_document_has_no_types_of_another_router():
     assert "Customer" not in json.dumps(checked(create_api([Till.total])))
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs Python 3.11")
 @pytest.mark.parametrize("examples", [5, pytest.param(100, marks=pytest.mark.slow)])
 def test_schemathesis_finds_no_server_error_and_no_response_that_breaks_the_schema(examples, tmp_path):
     checks = "not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance"

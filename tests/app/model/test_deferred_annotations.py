@@ -1,6 +1,6 @@
 """An annotation that Quorate does not need may exist only for type checkers.
 
-Since Python 3.14, such programs do without ``from __future__ import annotations``.
+Such programs do without ``from __future__ import annotations``.
 """
 
 import sys
@@ -33,8 +33,6 @@ def work[T](items: list[T], pool: HINT = q.resource()) -> T:
     seen.append(pool)
     return items[0]
 """
-if sys.version_info < (3, 12):  # which introduced this syntax
-    GENERIC_FUNCTION = GENERIC_FUNCTION.replace("work[T]", "work") + "work.__type_params__ = (typing.TypeVar('T'),)"
 PROGRAMS = {
     "task": """
 @app.task
@@ -136,8 +134,7 @@ def trace(call: HINT, proceed):
 def load(request, monkeypatch):
     def load(source):
         monkeypatch.setitem(sys.modules, "deferring", module := types.ModuleType("deferring"))
-        future = "" if sys.version_info >= (3, 14) else "from __future__ import annotations"
-        exec(future + HEADER + source.replace("HINT", request.param), vars(module))
+        exec(HEADER + source.replace("HINT", request.param), vars(module))
         return module
 
     return load

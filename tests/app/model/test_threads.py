@@ -25,7 +25,7 @@ from quorate.app.health.status import judge
 from quorate.app.model import threads
 from quorate.testing import run_app
 
-needs_gil = pytest.mark.skipif(not getattr(sys, "_is_gil_enabled", lambda: True)(), reason="there is no GIL")
+needs_gil = pytest.mark.skipif(not sys._is_gil_enabled(), reason="there is no GIL")
 each_kind = pytest.mark.parametrize("kind", ["step", "method", "job"])
 
 

@@ -35,7 +35,7 @@ async def test_collector_skips_active_keys_and_frees_their_cycles_later():
 
     async with run_app(app) as rig:
         before = await tracked_with(range(100))
-        assert await tracked_with(range(100, 1100)) - before < 1500  # Python 3.10 tracks the dict of each instance
+        assert await tracked_with(range(100, 1100)) - before < 1500
         await Key.at(0, timeout=PATIENCE).touch(True)
         gc.collect()
         assert all(instance.state is not None for instance in instances)

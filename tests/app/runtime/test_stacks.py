@@ -72,7 +72,7 @@ def copies_while_consuming(numbers):
             if is_over:
                 return
             if number:
-                del number  # on Python 3.11, the jump that follows has no line
+                del number  # the jump that follows may have no line
 
     thread = threading.Thread(target=consume)
     thread.start()

@@ -77,7 +77,7 @@ async def test_run_of_a_workflow_is_advised_to_use_a_step(rig, warning):
     assert warning.text.endswith("move the work to a plain `def` @q.step")
 
 
-@pytest.mark.skipif(not getattr(sys, "_is_gil_enabled", lambda: True)(), reason="there is no GIL")
+@pytest.mark.skipif(not sys._is_gil_enabled(), reason="there is no GIL")
 @pytest.mark.parametrize("computes", [True, False])
 @rigged
 async def test_task_that_has_held_the_gil_is_named_although_it_has_returned(rig, warning, caplog, computes):

@@ -7,7 +7,6 @@ release, and its ``tests/app/support`` with this file added.
 import asyncio
 import contextlib
 import json
-import sys
 
 import quorate.app as q
 from app.support.manual_run import FAILED, ManualRun, name_of
@@ -39,9 +38,8 @@ async def in_background(item, names):
 
 SHAPES = [in_map, in_map_that_returns_errors, in_gather, in_background]
 EVENTS = ["cancel", "failure", "cancel and a failing clean-up"]
-if sys.version_info >= (3, 11):
-    SHAPES.append(in_task_group)
-    EVENTS.append("timeout")
+SHAPES.append(in_task_group)
+EVENTS.append("timeout")
 CASES = {
     f"{shape.__name__}, {event}, {'sleep' if sleeps else 'steps'}": (shape, event, sleeps)
     for shape in SHAPES

@@ -6,7 +6,6 @@ A program is a list of statements. What it observes depends only on the order of
 import asyncio
 import contextlib
 import contextvars
-import sys
 import weakref
 
 import anyio
@@ -22,9 +21,8 @@ SIMPLE = [
     "child",
 ]  # fmt: skip
 BLOCKS = ["catch", "catch", "reset_variable", "scope", "scope_soon", "move_on", "shielded_scope", "anyio_group"]
-if sys.version_info >= (3, 11):
-    SIMPLE += ["uncancel", "cancel_and_uncancel"]
-    BLOCKS += ["timeout", "task_group"]
+SIMPLE += ["uncancel", "cancel_and_uncancel"]
+BLOCKS += ["timeout", "task_group"]
 QUICK = ["await_done", "set_variable", "name", "attribute", "weak_key", "callback", "mark", "look"]
 """A program of only these ends in its first step."""
 
@@ -132,8 +130,6 @@ class Execution:
         variable.set(self._message())
 
     async def name(self):
-        if sys.version_info[:2] == (3, 13):
-            await asyncio.sleep(0)  # its create_task() overwrites the name that an eager task sets in its first step
         asyncio.current_task().set_name("named")
 
     async def attribute(self):
@@ -159,12 +155,12 @@ class Execution:
         task = asyncio.current_task()
         self.trace.append({
             "variable": variable.get(),
-            "in the task's context": task.get_context().get(variable) if sys.version_info >= (3, 12) else None,
+            "in the task's context": task.get_context().get(variable),
             "marks": factory_mark.get() and list(factory_mark.get()),
             "is named": task.get_name() == "named",
             "attribute": getattr(task, "request", None),
             "weak key": _by_task.get(task),
-            "cancelling": task.cancelling() if sys.version_info >= (3, 11) else None,
+            "cancelling": task.cancelling(),
             "is listed": task in asyncio.all_tasks(),
         })  # fmt: skip
 

@@ -301,12 +301,9 @@ async def test_incomplete_messages_of_one_connection_are_bounded(port, monkeypat
     await until(lambda: port.budget.incomplete_bytes, 0)
 
 
-def excess_bytes_max(is_encrypted):
+def excess_bytes_max():
     """Return what a connection without the turn can add to a full budget: its allowance, and the parts of one read."""
-    # TLS in Python 3.10 reads 256 KiB, and delivers them even after a pause. With the record and the part that have
-    # begun before, they complete up to five parts.
-    parts = 5 if is_encrypted and sys.version_info < (3, 11) else 2
-    return (2 + parts) * PART_BYTES
+    return 4 * PART_BYTES
 
 
 @both_ways
@@ -319,7 +316,7 @@ async def test_incomplete_messages_of_all_connections_are_bounded(port, is_encry
         writer.write(part(1) * 64)
     await until(lambda: len(port.budget._waiting) == 7 and port.budget.incomplete_bytes > 4 * MIB)
     assert await is_echoed(await port.connect(), bytes(100_000)), "a short message does not wait"
-    assert port.budget.incomplete_bytes <= MIB + 4 * MIB + 7 * excess_bytes_max(is_encrypted)
+    assert port.budget.incomplete_bytes <= MIB + 4 * MIB + 7 * excess_bytes_max()
 
     long_call = asyncio.ensure_future(is_echoed(await port.connect(), bytes(2 * MIB)))
     await until(lambda: len(port.budget._waiting), 8)
@@ -356,7 +353,7 @@ async def test_long_messages_of_many_callers_arrive_through_a_small_budget(port,
     callers = [await port.connect() for _ in range(8)]
     calls = [is_echoed(peer, bytes([number]) * (MIB - 1000 * number)) for peer in callers for number in range(6)]
     assert all(await asyncio.gather(*calls))
-    assert MIB // 2 < max(sizes) <= MIB // 2 + 2 * MIB + 8 * excess_bytes_max(is_encrypted)
+    assert MIB // 2 < max(sizes) <= MIB // 2 + 2 * MIB + 8 * excess_bytes_max()
     await until(lambda: (port.budget.incomplete_bytes, port.budget.unsent_bytes), (0, 0))
 
 
@@ -371,7 +368,7 @@ async def test_long_answers_of_many_workers_arrive_through_a_small_budget(port, 
     caller._budget.hold = lambda *args: (hold(*args), sizes.append(caller._budget.incomplete_bytes))
     connected = [await caller.connect(worker.address, worker.address) for worker in workers]
     assert all(await asyncio.gather(*(is_echoed(peer, bytes(2 * MIB)) for peer in connected)))
-    assert MIB // 2 < max(sizes) <= MIB // 2 + 2 * MIB + 8 * excess_bytes_max(is_encrypted=False)
+    assert MIB // 2 < max(sizes) <= MIB // 2 + 2 * MIB + 8 * excess_bytes_max()
 
 
 @both_ways

@@ -5,50 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 
-import pytest
-
 import quorate.app as q
 from app.support.fault_rig import until
 from app.support.scenario import play
-from quorate.app.transport.waiting import wait_for
-
-
-@pytest.mark.parametrize("steps", range(6))
-def test_wait_is_cancelled_although_its_result_arrives(steps: int) -> None:
-    async def main() -> None:
-        event = asyncio.Event()
-        waiting = asyncio.ensure_future(wait_for(event.wait(), 60.0))
-        await asyncio.sleep(0.01)  # it waits now
-        event.set()
-        for _ in range(steps):
-            await asyncio.sleep(0)
-        if waiting.cancel():
-            await asyncio.wait([waiting])
-            assert waiting.cancelled()
-
-    asyncio.run(asyncio.wait_for(main(), 60))
-
-
-def test_wait_ends_in_time_and_raises_the_original_error() -> None:
-    ended: list[str] = []
-
-    async def sleep() -> None:
-        try:
-            await asyncio.sleep(60)
-        finally:
-            ended.append("sleep")
-
-    async def fail() -> None:
-        raise LookupError("nothing")
-
-    async def main() -> None:
-        with pytest.raises(asyncio.TimeoutError):
-            await wait_for(sleep(), 0.01)
-        assert ended == ["sleep"]
-        with pytest.raises(LookupError):
-            await wait_for(fail(), 60.0)
-
-    asyncio.run(asyncio.wait_for(main(), 60))
 
 
 def test_listener_that_is_cancelled_while_a_value_arrives_leaves_the_stream() -> None:

@@ -1,6 +1,5 @@
 """A parameter takes its own default, and an annotation that no value can pass is reported early."""
 
-import builtins
 import dataclasses
 import datetime
 import sqlite3
@@ -23,8 +22,6 @@ from quorate import ConfigError, InvalidArgument
 from quorate.testing import capture, run_app
 
 MISSING = object()
-KEEPS_HINT = pytest.mark.skipif(sys.version_info < (3, 11), reason="needs Python 3.11")
-"""Python 3.10 itself adds ``| None`` to the annotation of a parameter whose default is None."""
 
 
 class User(pydantic.BaseModel):
@@ -50,7 +47,7 @@ def function_with(annotation, *default):
         (list[str], None), ("list[str]", None), (int, None), (User, None), (User | int, None), (Fraction, None),
         (int, 0.5), (int, ""), (str, 0), (str, False), (bool, 0), (Literal["a"], ""), (Literal["a"], 0),
         (int | None, ""), (dict[str, int], ()), (list[int], [None]), (UUID, ""), (int, MISSING),
-        (int, ...), (User, MISSING), *([(int, builtins.sentinel("MISSING"))] if sys.version_info >= (3, 15) else []),
+        (int, ...), (User, MISSING), (int, sentinel("MISSING")),
     ],
 )  # fmt: skip
 def test_task_takes_its_default_and_still_refuses_other_values(annotation, default, caplog):
@@ -70,7 +67,7 @@ def test_task_takes_its_default_and_still_refuses_other_values(annotation, defau
     ("annotation", "default", "value"),
     [
         (str, UserString("Hi"), "Hi"),  # as with a lazy translation
-        pytest.param(pydantic.RootModel[int | None], None, pydantic.RootModel[int | None](None), marks=KEEPS_HINT),
+        pytest.param(pydantic.RootModel[int | None], None, pydantic.RootModel[int | None](None)),
         (Hashable, MISSING, None),
     ],
 )
@@ -81,7 +78,6 @@ def test_valid_argument_is_not_taken_for_the_default(annotation, default, value)
     assert type(tasks[0].arguments["value"]) is type(value)
 
 
-@KEEPS_HINT
 def test_value_that_its_codec_encodes_as_none_is_not_taken_for_the_default(caplog):
     class Discount:
         def __init__(self, percent):
@@ -251,9 +247,8 @@ def test_missing_name_in_an_annotation_is_both_errors():
 
 
 def test_circular_import_is_explained(tmp_path):
-    quote = "" if sys.version_info >= (3, 14) else '"'
     (tmp_path / "models.py").write_text("import mails\nclass User: ...", encoding="utf-8")
-    task = f"import models, quorate.app as q\n@q.App('shop').task\ndef greet(user: {quote}models.User{quote}): ..."
+    task = "import models, quorate.app as q\n@q.App('shop').task\ndef greet(user: models.User): ..."
     (tmp_path / "mails.py").write_text(task, encoding="utf-8")
     result = subprocess.run([sys.executable, "-c", "import models"], cwd=tmp_path, capture_output=True, text=True)
     assert "greet.start() cannot be called from other processes, because an annotation" in result.stderr

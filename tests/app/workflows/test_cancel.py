@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import sys
 
 import anyio
 import pytest
@@ -85,10 +84,9 @@ AWAITS = {
     "wait_for": lambda self: asyncio.wait_for(self.do("a"), 5),
     **{wait.__name__: wait for wait in (in_future, in_lock, in_condition, in_generator, in_anyio_group)},
 }
-if sys.version_info >= (3, 11):
-    AWAITS |= {
-        wait.__name__: wait for wait in (in_group, in_body_of_group, in_empty_group, in_group_on_a_stack, in_timeout)
-    }
+AWAITS |= {
+    wait.__name__: wait for wait in (in_group, in_body_of_group, in_empty_group, in_group_on_a_stack, in_timeout)
+}
 
 
 @pytest.mark.parametrize("caught", [q.Canceled, Exception])

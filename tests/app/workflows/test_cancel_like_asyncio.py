@@ -3,7 +3,6 @@
 import asyncio
 import itertools
 import random
-import sys
 
 import pytest
 
@@ -13,7 +12,7 @@ from app.support.manual_run import FAILED, START, ManualRun
 
 LEAVES = ["step"] * 4 + ["sleep", "future", "queue", "condition", "generator", "put"]
 BRANCHES = ["sequence", "lock", "semaphore", "finally", "catch", "gather", "gather_all", "wait", "race", "shield"]
-BRANCHES += ["task", "wait_for", *(["group", "timeout"] if sys.version_info >= (3, 11) else [])]
+BRANCHES += ["task", "wait_for", "group", "timeout"]
 PROGRAMS = 150
 
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import sys
 
 import anyio
 import pytest
@@ -366,7 +365,7 @@ async def shielded_sleep(self):
 
 
 WAITS = [signal_with_a_timeout, signal_in_wait_for, signal_in_a_scope, sleep_after_a_failure, sleeps_in_a_map]
-WAITS += [shielded_sleep, *[signal_in_a_timeout] * (sys.version_info >= (3, 11))]
+WAITS += [shielded_sleep, signal_in_a_timeout]
 
 
 @pytest.mark.parametrize("wait", WAITS)

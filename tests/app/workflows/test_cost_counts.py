@@ -56,7 +56,7 @@ class Meter:
         return write(commit)
 
     def _note_call(self, frame, event, argument):
-        code = frame.f_code  # Python 3.12 inlines comprehensions
+        code = frame.f_code
         if event == "call" and code.co_filename.startswith(PACKAGE) and not code.co_name.startswith("<"):
             self.counts["python_calls"] += 1
 
@@ -84,7 +84,7 @@ class Meter:
         for number in range(1, TRIES_MAX):
             if lowest.is_within(budget):
                 break
-            lowest = Cost(*map(min, lowest, await self._measure_once(start(f"run-{number}"))))
+            lowest = Cost(*map(min, lowest, await self._measure_once(start(f"run-{number}")), strict=False))
         return lowest
 
 

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import logging
-import sys
 
 import pytest
 import sentry_sdk
@@ -251,9 +250,8 @@ def test_traceback_is_bounded_and_keeps_its_end():
     assert text.splitlines()[-1].startswith("ValueError: ü\\udc80")
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs Python 3.11")
 def test_group_is_retried_if_all_its_errors_are_covered():
-    group = __builtins__["ExceptionGroup"]
+    group = ExceptionGroup
     covered, mixed = group("", [OSError(), group("", [TimeoutError()])]), group("", [OSError(), KeyError("order")])
     assert [q.Retry(on=OSError).covers(error) for error in (covered, mixed)] == [True, False]
     assert format_traceback(mixed, app.extensions.exceptions).endswith("2 of 2 in that group:\n\nKeyError: 'order'\n")

@@ -66,7 +66,7 @@ async def test_window_is_a_whole_number(world, window):
 
 def test_map_works_outside_of_a_run_and_with_eager_tasks():
     async def main():
-        asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))  # since Python 3.12
+        asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
         return await q.map(lambda item: asyncio.sleep(0, item), range(3), window=2)
 
     assert asyncio.run(main()) == [0, 1, 2]

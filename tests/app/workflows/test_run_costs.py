@@ -432,7 +432,6 @@ async def test_wait_that_is_given_up_within_its_commit_has_no_effect(world):
     assert [step.name for step in (await world.control.report("Flow", "run")).steps].count("sleep") == 3
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="asyncio.timeout is new in Python 3.11")
 @pytest.mark.parametrize("then", ["nothing", "signal", "child"])
 @in_world(replay=True)
 async def test_timeout_that_has_passed_in_an_outage_loses_against_what_was_stored_in_time(world, then):

@@ -1,7 +1,6 @@
 """The life of a run: steps, retries, compensations, crashes, moves and listings."""
 
 import asyncio
-import sys
 from datetime import timedelta
 
 import pytest
@@ -14,8 +13,6 @@ from quorate import InvalidArgument, NoQuorum, RequestTimeout
 from quorate.app.workflows.attempts import engine
 
 pytestmark = pytest.mark.portable
-
-needs_groups = pytest.mark.skipif(sys.version_info < (3, 11), reason="TaskGroup is new in Python 3.11")
 
 
 @pytest.mark.parametrize("replay", [False, True])
@@ -233,7 +230,6 @@ async def test_declared_error_runs_compensations_in_reverse_without_limit(world)
     assert (await world.Stock.at("x").total(), (await run.status()).status) == (0, "failed")
 
 
-@needs_groups
 @in_world(replay=True)
 async def test_task_group_fails_with_its_first_error_after_its_steps_are_settled(world):
     async def script(self, input):

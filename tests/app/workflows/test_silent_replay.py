@@ -16,9 +16,6 @@ from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE
 from app.support.manual_run import ManualRun
 
-if sys.version_info < (3, 11):
-    from exceptiongroup import ExceptionGroup
-
 log = q.logger("tests.orders")
 
 

@@ -1,15 +1,12 @@
-"""``asyncio.timeout`` tells its own cancel from others in the same way on every patch release of Python."""
+"""``asyncio.timeout`` tells its own cancel from others in a run."""
 
 import asyncio
 import contextlib
-import sys
 
 import pytest
 
 from app.support.event_loop import in_event_loop
 from app.support.manual_run import ManualRun
-
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 11), reason="asyncio.timeout is new in Python 3.11")
 
 
 async def relative(self):
@@ -98,17 +95,3 @@ async def test_timeout_in_a_clean_up_does_not_swallow_a_further_cancel():
     with ManualRun(script) as run:
         assert finish(run) == ["first"]
         assert run.outcome is True
-
-
-@in_event_loop
-async def test_timeouts_of_the_host_keep_the_behavior_of_their_python():
-    async def clean_up():
-        asyncio.current_task().cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await asyncio.Event().wait()
-        async with asyncio.timeout(0):
-            await asyncio.Event().wait()
-
-    with ManualRun(relative):
-        [error] = await asyncio.gather(clean_up(), return_exceptions=True)
-    assert type(error) is (TimeoutError if sys.version_info >= (3, 11, 3) else asyncio.CancelledError)

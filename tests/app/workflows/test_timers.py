@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import math
-import sys
 
 import anyio
 import pytest
@@ -69,7 +68,7 @@ async def task_group(self):
 
 
 TIMEOUTS = [wait_for, wait, call_later, fail_after, move_on_after, task_group]
-TIMEOUTS += [timeout, timeout_at] if sys.version_info >= (3, 11) else []
+TIMEOUTS += [timeout, timeout_at]
 
 
 @pytest.mark.parametrize("limited", TIMEOUTS)

@@ -146,7 +146,7 @@ CANCEL_BUGS = (
         "8c856c08",
         (Edit(MAPPING, "task = asyncio.current_task()", "self._tasks[task := asyncio.current_task()]"),),
         WORKFLOW_TESTS + "test_map.py::test_map_works_outside_of_a_run_and_with_eager_tasks",
-        needs="q.map outside of a run, and asyncio.eager_task_factory of Python 3.12",
+        needs="q.map outside of a run, and asyncio.eager_task_factory",
     ),
 )
 

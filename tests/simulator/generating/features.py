@@ -4,7 +4,6 @@ This is swarm testing. A story with only a few features uses each of them severa
 interact, which would be rare if every story drew from all features.
 """
 
-import asyncio
 import random
 
 SIMPLE_STATEMENTS = {
@@ -14,7 +13,7 @@ SIMPLE_STATEMENTS = {
 """The statements that contain no other statements, with their weights in a random choice."""
 COMPOUND_STATEMENTS = {
     "repeat": 1, "patch": 3, "try": 2, "finally": 3, "locked": 0.5, "wait_for": 1, "gather": 3, "race": 1,
-    "background": 1, "map": 2, **({"timeout": 1.5, "group": 1.5} if hasattr(asyncio, "TaskGroup") else {}),
+    "background": 1, "map": 2, "timeout": 1.5, "group": 1.5,
 }  # fmt: skip
 """The statements that contain other statements, with their weights in a random choice."""
 REQUESTS = {

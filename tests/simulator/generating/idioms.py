@@ -6,7 +6,7 @@ are built around an idiom. Its details, its timing and the statements around it 
 
 import collections
 
-from simulator.generating.features import COMPOUND_STATEMENTS, LONG_SECONDS
+from simulator.generating.features import LONG_SECONDS
 from simulator.stories.program import SHARED_ID
 from simulator.stories.story import Event, Node
 
@@ -86,7 +86,7 @@ class Draft:
         return self.statements.step() if self.features.happens(0.3) else self.step(0, 0.3)
 
     def timeout(self, block, seconds):
-        return Node(self.one_of("wait_for", *["timeout"] * ("timeout" in COMPOUND_STATEMENTS)), block, seconds=seconds)
+        return Node(self.one_of("wait_for", "timeout"), block, seconds=seconds)
 
 
 # Cancels and clean-ups

@@ -130,17 +130,6 @@ class _CancelConverter(collections.abc.Coroutine):
         raise NotImplementedError
 
 
-class TaskGroup(getattr(asyncio, "TaskGroup", object)):
-    """Treats ``Canceled`` as a cancellation. Before Python 3.13, a TaskGroup missed CancelledError's subclasses."""
-
-    async def __aexit__(self, kind, error, traceback):
-        if not isinstance(error, Canceled):
-            return await super().__aexit__(kind, error, traceback)
-        with contextlib.suppress(asyncio.CancelledError):
-            await super().__aexit__(asyncio.CancelledError, asyncio.CancelledError(), traceback)
-        return None
-
-
 class Loop(asyncio.AbstractEventLoop):
     """An event loop without a clock of its own. Each timer is an ``Operation`` that fires when the journal says so."""
 
@@ -184,7 +173,7 @@ class Loop(asyncio.AbstractEventLoop):
         """Be the running loop, also if an audit asks for a model from inside a task of a simulated process."""
         outer_loop = asyncio._get_running_loop()
         outer_task = outer_loop and asyncio.current_task()
-        if outer_task:  # from Python 3.14 on, a thread has one current task for all of its loops
+        if outer_task:  # a thread has one current task for all of its loops
             asyncio._leave_task(outer_loop, outer_task)
         asyncio._set_running_loop(self)
         try:
@@ -476,8 +465,7 @@ class Model:
         elif not self._is_app_task:
             self._tasks_with_delayed_cancel.add(task)
             task.has_pending_run_cancel = True
-            if hasattr(asyncio.Task, "uncancel"):
-                task.uncancel()
+            task.uncancel()
             task.cancel()
         return entry.value
 
@@ -489,8 +477,7 @@ class Model:
             for waiter in [other for other in self._loop.tasks if other._fut_waiter is task]:
                 self._repeat_plain_cancel(waiter, 1)
         elif not (task._must_cancel or (task is self._main and self.is_ending)):
-            if hasattr(asyncio.Task, "uncancel"):
-                task.uncancel()
+            task.uncancel()
             task.cancel()
 
     def _is_cancel_due(self):
@@ -613,7 +600,7 @@ class _FakeQuorate:
         )  # fmt: skip
         return {
             "q": fake_q,
-            "asyncio": types.SimpleNamespace(**vars(asyncio) | {"TaskGroup": TaskGroup}),
+            "asyncio": asyncio,
             "app": types.SimpleNamespace(
                 limit=ignore, queue=ignore, workflow=lambda **_: lambda cls: cls, task=self._task_decorator
             ),

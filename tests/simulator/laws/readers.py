@@ -76,7 +76,7 @@ def _items_of_run(judge, model):
     items = earlier_items = model.emitted
     if (cancel := model.segment.entries.get("cancel")) is not None and cancel.value:
         earlier_items = judge.model_for_version(model.segment, cancel.write.process.version).emitted
-    common = len(list(itertools.takewhile(bool, map(operator.eq, items, earlier_items))))
+    common = len(list(itertools.takewhile(bool, map(operator.eq, items, earlier_items, strict=False))))
     return collections.Counter(items[:common]), collections.Counter(items[common:] + earlier_items[common:])
 
 

@@ -10,11 +10,11 @@ import contextlib
 import functools
 import time
 from collections.abc import AsyncIterator, Sequence
+from functools import cached_property
 from typing import Final, NamedTuple, final
 
 import msgspec
 
-from quorate._cached import cached_property
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.indexes import ask_search
 from quorate.app.admin.offline import known_programs, open_offline_store

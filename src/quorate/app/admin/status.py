@@ -29,7 +29,6 @@ from quorate.app.stores.binding import CLUSTER
 from quorate.app.tasks.counting.figures import CountQueues, load_of
 from quorate.app.tasks.intake.lookups import count_enqueued
 from quorate.app.transport.stamps import StampUnavailable
-from quorate.app.transport.waiting import wait_for
 from quorate.app.values.json import timestamp
 from quorate.errors import QuorateError, RequestTimeout, Unsupported
 
@@ -165,7 +164,7 @@ async def _describe_backlog(admin: Admin, backlog: dict[str, Backlog] | None) ->
 async def _read_queue_loads(admin: Admin, seconds: float, store: str) -> list[QueueLoad] | str:
     """Return the queues, or why they are not known."""
     try:
-        overview = await wait_for(read_overview(admin, CountQueues(wants_details=False), store), seconds)
+        overview = await asyncio.wait_for(read_overview(admin, CountQueues(wants_details=False), store), seconds)
     except QuorateError as error:
         return str(error)
     except TimeoutError:

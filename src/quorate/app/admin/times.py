@@ -13,7 +13,7 @@ __all__ = ["parse_time"]
 
 # Splits a time into parts, from which parse_time() builds a normalized text. fromisoformat() alone is not enough,
 # because it accepts any character after the date in place of the "T". It would read the offset of a date as the time of
-# day, and a Unix time in milliseconds as a day in the 19th century. In Python 3.10, it also accepts only a few formats.
+# day, and a Unix time in milliseconds as a day in the 19th century.
 _TIME: Final = re.compile(
     r"(?P<date>\d{4}-?(?:\d\d-?\d\d|W\d\d-?\d?))"
     r"(?:[^\d+-](?P<clock>\d[\d:]*)(?:[.,](?P<fraction>\d+))?)?"

@@ -40,7 +40,6 @@ from quorate.app.model.topics import matches
 from quorate.app.placement.table import NOT_DEDICATED, Table, advise_worker
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.transport.peers import Answer, Peer, Peers
-from quorate.app.transport.waiting import wait_for
 from quorate.client.reporting.frames import hide_own_locals
 from quorate.errors import (
     AccessDenied,
@@ -499,7 +498,7 @@ class Caller(BaseCaller):
                     peer.credit(call.id, consumed)
                     consumed = 0
                 try:
-                    answer = await wait_for(answers.get(), reference.timeout)
+                    answer = await asyncio.wait_for(answers.get(), reference.timeout)
                 except TimeoutError:
                     raise _no_value(reference, method) from None
         except Exception as failure:
@@ -534,8 +533,8 @@ class Caller(BaseCaller):
                     peer.open(call, answers.put_nowait)
                     answer: Answer = None
                     try:
-                        with contextlib.suppress(asyncio.TimeoutError):
-                            answer = await wait_for(answers.get(), deadline - now)
+                        with contextlib.suppress(TimeoutError):
+                            answer = await asyncio.wait_for(answers.get(), deadline - now)
                         if isinstance(answer, (Reply, End)):
                             return peer, call, answer
                         raise _no_value(reference, method) if answer is None else self._error_of(call, answer)

@@ -34,7 +34,6 @@ from quorate.app.state.key import KeyState, SlotState
 from quorate.app.state.scan import scan_keys
 from quorate.app.state.store import Address
 from quorate.app.state.write_time import LATENESS_SECONDS_MAX, lateness
-from quorate.app.transport.waiting import wait_for
 
 __all__ = ["ExpiryScan"]
 
@@ -166,7 +165,7 @@ class ExpiryScan:
     async def _take_due_slots(self, definition: Definition, now: float) -> list[OwnedSlot]:
         """Return the due slots whose former owners cannot commit. Another one stays due; the scheduler reports why."""
         slots = [owned for owned in self._slots(definition) if self._due(owned) <= now]
-        takes = (wait_for(owned.state.take(), TAKE_SECONDS) for owned in slots if not owned.state.is_taken)
+        takes = (asyncio.wait_for(owned.state.take(), TAKE_SECONDS) for owned in slots if not owned.state.is_taken)
         await asyncio.gather(*takes, return_exceptions=True)
         return [owned for owned in slots if owned.state.is_taken]
 

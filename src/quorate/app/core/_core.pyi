@@ -7,10 +7,9 @@ from collections import deque
 from collections.abc import Awaitable as _Awaitable
 from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping, Sequence
 from types import FrameType
-from typing import Any, Final, Generic, Literal, NoReturn, Self, TypeVar, final
+from typing import Any, Final, Generic, Literal, NoReturn, Self, TypeVar, disjoint_base, final
 
 import msgspec
-from typing_extensions import disjoint_base
 
 from quorate.app.core.durations import Duration
 from quorate.app.core.flood import Flood

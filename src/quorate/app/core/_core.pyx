@@ -32,7 +32,7 @@ The machine of a run is in ``workflows/machine/``. It meets these::
 A class named ``Base...`` is completed by a subclass in a higher folder, which adds what a successful call does not
 need: errors, waiting, moves and retries. The base declares each method that the core calls on the subclass as
 ``abstract``, and ``_core.pyi`` has its signature. Calls such as ``BaseStateView.edit(self)`` name the class because
-Cython would otherwise search the subclass for an override of a ``cpdef`` method, which is slow since Python 3.12.
+Cython would otherwise search the subclass for an override of a ``cpdef`` method, which is slow.
 
 ``_core.pxd`` has the fields of the classes that the compiled modules of ``workflows/`` read in place.
 

@@ -10,14 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import platform
-import sys
 from collections.abc import Callable, Iterator
 from operator import attrgetter
 from typing import Any, Final
 
 __all__ = [
-    "arguments_of", "awaited_by", "callbacks_of", "coroutines_of", "exception_of", "has_pending_cancel",
-    "has_unretrieved_exception", "was_gather_canceled", "wrap_errors_of",
+    "arguments_of", "awaited_by", "coroutines_of", "exception_of", "has_pending_cancel",
+    "has_unretrieved_exception", "was_gather_canceled",
 ]  # fmt: skip
 
 
@@ -57,7 +56,6 @@ def _sample_task() -> asyncio.Task[None]:
 
 _task = _sample_task()
 awaited_by: Final = _reader(_task, "_fut_waiter")
-callbacks_of: Final = _reader(_task, "_callbacks")
 exception_of: Final = _reader(_task, "_exception")
 """Unlike ``Task.exception()``, this does not mark the exception as retrieved."""
 has_pending_cancel: Final = _reader(_task, "_must_cancel")
@@ -65,14 +63,6 @@ has_unretrieved_exception: Final = _reader(_task, "_log_traceback")
 del _task
 
 arguments_of: Final = _reader(asyncio.Handle, "_args")
-
-if sys.version_info >= (3, 11) and sys.version_info < (3, 13):
-    _require(asyncio.TaskGroup(), "_errors")
-
-
-def wrap_errors_of(group: Any, wrap: Callable[[Any], object]) -> None:
-    """Replace the list in which a ``TaskGroup`` collects errors. Only Python 3.11 and 3.12 need this."""
-    group._errors = wrap(group._errors)
 
 
 def was_gather_canceled(gathering: object) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from typing import Any, final
 
 __all__ = ["CancelScope"]
@@ -11,11 +10,7 @@ __all__ = ["CancelScope"]
 
 @final
 class CancelScope:
-    """A ``with`` block that :meth:`cancel` ends silently. It can be entered again afterward.
-
-    Python 3.10 cannot tell whether the whole task was canceled in the same pass of the event loop, and drops that
-    cancellation. So use this only in a task that ends by itself.
-    """
+    """A ``with`` block that :meth:`cancel` ends silently. It can be entered again afterward."""
 
     __slots__ = ("_is_canceled", "_task")
 
@@ -36,6 +31,6 @@ class CancelScope:
         task, self._task = self._task, None
         if task is None or not self._is_canceled:
             return False
-        if sys.version_info >= (3, 11) and task.uncancel():
+        if task.uncancel():
             return False
         return isinstance(error, asyncio.CancelledError)

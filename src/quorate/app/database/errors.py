@@ -29,8 +29,7 @@ _DISCONNECT_PREFIXES: Final = ("08", "57P")
 _WRAPPERS: Final = ("sqlalchemy", "django")
 _SQLITE_DRIVERS: Final = ("sqlite3", "pysqlite3")
 _LIBRARIES: Final = (*_WRAPPERS, *_SQLITE_DRIVERS, "asyncpg", "pg8000", "psycopg", "psycopg2")
-# SQLite's errors are recognized by their text. The first two have no codes of their own, and Python 3.10 exposes no
-# codes at all.
+# SQLite's errors are recognized by their text, because the first two have no codes of their own.
 _SQLSTATES_BY_SQLITE_TEXT: Final = {
     "no such table": MISSING_TABLE,
     "no such savepoint": NO_SAVEPOINT,

@@ -150,7 +150,7 @@ class Databases:
             if breaker.has_cut:
                 self._patient_until[name] = time.monotonic() + PATIENT_SECONDS
                 await pool.discard_connections()
-            elif isinstance(error, asyncio.TimeoutError):
+            elif isinstance(error, TimeoutError):
                 seconds = TIMEOUT_SECONDS
                 if thread is not None and thread is self._threads[name] and pool.dialect == "postgresql":
                     # The thread hangs in the pool, as in the check of a connection. It ends when the system gives up.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import importlib
 
 from django.apps import AppConfig
@@ -32,5 +31,4 @@ class QuorateConfig(AppConfig):  # type: ignore[misc]
         post_migrate.connect(complete_tables, sender=self)
         url_finders.add(find_url_for_enqueue)
         checks.register(check_project)
-        with contextlib.suppress(ImportError):  # if the settings have TASKS, check_project() reports the missing API
-            importlib.import_module("quorate.app.django.task_api")
+        importlib.import_module("django.tasks.checks")

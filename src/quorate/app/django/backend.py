@@ -15,6 +15,10 @@ from typing import Any, Final, TypeVar, final
 from django.apps import apps
 from django.core import checks
 from django.db import connections
+from django.tasks import base, exceptions, signals
+from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.exceptions import InvalidTask
+from django.utils.json import normalize_json
 from django.utils.module_loading import module_has_submodule
 
 import quorate.app as q
@@ -32,7 +36,6 @@ from quorate.app.django.outages import wait_for_database, wait_for_workers
 from quorate.app.django.pools import THREADS
 from quorate.app.django.queues import define_queue
 from quorate.app.django.results import VERSION, Enqueued, TaskState, read_state
-from quorate.app.django.task_api import BaseTaskBackend, InvalidTask, base, exceptions, normalize_json, signals
 from quorate.app.sync import SyncRunning
 from quorate.app.tasks.queue import parse_behind
 from quorate.errors import ConfigError, InvalidArgument, NoQuorum, Unreachable

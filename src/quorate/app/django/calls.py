@@ -14,11 +14,12 @@ from typing import Any, Final, NamedTuple, final
 import msgspec
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.db import connections
+from django.tasks import base, signals, task_backends
+from django.utils.json import normalize_json
 
 import quorate.app as q
 from quorate._nesting import TOO_DEEP, is_too_deep
 from quorate.app.django.results import Enqueued, TaskState
-from quorate.app.django.task_api import base, normalize_json, signals, task_backends
 from quorate.app.model.introspection import read_signature
 from quorate.app.model.methods import Method
 from quorate.app.model.threads import current_place
@@ -28,7 +29,6 @@ from quorate.app.workflows.replay.program import Program
 
 __all__ = ["ChildQueue", "TaskCaller", "TaskCanceled", "run_async_task"]
 
-_LOGGERS_OF_DJANGO: Final = ("django.tasks", "django_tasks")
 _SEPARATOR: Final = " of the backend "
 
 
@@ -105,7 +105,7 @@ def _one_sentry_event(task: str) -> Iterator[None]:
     with sdk.new_scope() as scope:
         # Drop the event from Django's logger in an error processor. An event processor would run after the SDK has
         # marked the error as seen, so the SDK would drop our own event as a duplicate.
-        scope.add_error_processor(lambda event, _: None if event.get("logger") in _LOGGERS_OF_DJANGO else event)
+        scope.add_error_processor(lambda event, _: None if event.get("logger") == "django.tasks" else event)
         yield
 
 

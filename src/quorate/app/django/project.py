@@ -21,11 +21,12 @@ __all__ = ["check_project", "find_aliases", "find_backends", "find_configured_ap
 
 
 def find_backends() -> list[Any]:
-    """Return Quorate's backends in ``TASKS``. Raises ImportError without Django's task API."""
+    """Return Quorate's backends in ``TASKS``."""
     if not getattr(settings, "TASKS", None):
         return []
+    from django.tasks import task_backends
+
     from quorate.app.django.backend import Backend
-    from quorate.app.django.task_api import task_backends
 
     return [backend for backend in task_backends.all() if isinstance(backend, Backend)]
 

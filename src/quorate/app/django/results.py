@@ -13,10 +13,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 from django.conf import settings
+from django.tasks import base
 
 import quorate.app as q
 from quorate.app.core.records.runs import END, INPUT
-from quorate.app.django.task_api import base
 from quorate.app.workflows.operations.control import read_journal
 from quorate.app.workflows.outputs import page_method
 

@@ -23,7 +23,6 @@ from quorate.app.model.clock import Clock
 from quorate.app.placement.table import Table
 from quorate.app.state.scan import PacedScan
 from quorate.app.state.store import Listed, Row, StateStore
-from quorate.app.transport.waiting import wait_for
 
 __all__ = ["BacklogCounter"]
 
@@ -97,8 +96,8 @@ class BacklogCounter:
         order = [slot for slot in searched if searched[slot].count]
         order += [slot for slot in slots if slot not in searched]
         order += [slot for slot in searched if not searched[slot].count]
-        with contextlib.suppress(asyncio.TimeoutError):
-            await wait_for(self._search(component, order, searched), SEARCH_SECONDS_MAX)
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._search(component, order, searched), SEARCH_SECONDS_MAX)
         parts = searched.values()
         return WorkCount(
             max(pile.count, sum(part.count for part in parts)),

@@ -177,7 +177,7 @@ class _Labels:
         bounds = [*map(str, BUCKETS), "+Inf"]
         series = ((labels, [*one.counts, one.total]) for labels, one in dict(histograms).items())
         for labels, (*counts, total) in self._merge(
-            series, lambda one, other: [*map(operator.add, one, other)]
+            series, lambda one, other: [*map(operator.add, one, other, strict=False)]
         ).items():
             family.add_metric(labels, list(zip(bounds, itertools.accumulate(counts), strict=True)), total)
 

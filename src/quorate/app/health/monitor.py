@@ -34,7 +34,6 @@ from quorate.app.runtime.host import Host
 from quorate.app.state.store import Address
 from quorate.app.stats.problems import first_line
 from quorate.app.stats.traffic import RecentCalls
-from quorate.app.transport.waiting import wait_for
 from quorate.errors import QuorateError
 
 __all__ = ["RUNNING_MAX", "HealthMonitor", "Snapshot"]
@@ -263,7 +262,7 @@ class HealthMonitor:
 
     async def _probe_store(self) -> None:
         try:
-            error = await wait_for(self._read_twice(), PROBE_SECONDS)
+            error = await asyncio.wait_for(self._read_twice(), PROBE_SECONDS)
         except TimeoutError:
             error = f"the store has not answered for {PROBE_SECONDS:g} s"
         if error and self._is_store_up is not False:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import inspect
@@ -33,7 +34,6 @@ from quorate.app.http.results import json_encoder, wrap_at_to_conceal
 from quorate.app.limits.records import check_group
 from quorate.app.model.allow import Allow, HttpCall
 from quorate.app.model.context import READ_ONLY, headers
-from quorate.app.transport.waiting import wait_for
 from quorate.app.workflows.operations.listing import find_runs
 from quorate.app.workflows.outputs import Retried
 from quorate.errors import (
@@ -252,7 +252,7 @@ class RouteHandler:
             return Response(msgspec.json.encode(RunPage(runs, cursor)), media_type=_JSON)
 
         try:
-            return await until_disconnect(parsed.request.receive, wait_for(read_page(), self._timeout))
+            return await until_disconnect(parsed.request.receive, asyncio.wait_for(read_page(), self._timeout))
         except TimeoutError:
             raise Unreachable(f"{operation.shown} has not filled a page within {self._timeout:g} s") from None
         except InvalidArgument as error:

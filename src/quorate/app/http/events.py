@@ -16,7 +16,6 @@ from starlette.types import Receive, Scope, Send
 from quorate.app.core.entropy import random_fraction
 from quorate.app.http.problems import HttpProblem, problem_of
 from quorate.app.model.extensions import Extensions
-from quorate.app.transport.waiting import wait_for
 from quorate.errors import ConnectionLost
 
 __all__ = [
@@ -229,6 +228,6 @@ class EventStream(Response):
                     self._state = "open" if has_more else "ended"
 
         try:
-            await wait_for(write(), STALL_SECONDS)
+            await asyncio.wait_for(write(), STALL_SECONDS)
         except TimeoutError, OSError:
             raise ClientDisconnect from None

@@ -7,12 +7,12 @@ import logging
 import re
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from functools import cached_property
 from types import FunctionType
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, final, get_args, get_origin
 
 import msgspec
 
-from quorate._cached import cached_property
 from quorate.app.core._core import KEY_BYTES_MAX, BaseDefinition, slot_of
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.slots import Declaration, Offer, Slot

@@ -6,7 +6,6 @@ import asyncio
 import contextvars
 import functools
 import inspect
-import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent import futures
@@ -100,7 +99,7 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
                 # Keep the first CancelledError, because AnyIO recognizes its own cancellations by their message.
                 if is_prevented or error.args != (KEEP_LATE,):
                     cancellation = cancellation or error
-                elif sys.version_info >= (3, 11) and (task := asyncio.current_task()) is not None:
+                elif (task := asyncio.current_task()) is not None:
                     task.uncancel()
                 if not is_prevented and context.deadline is not None:
                     threads.canceled[place] = LateThread(

@@ -1,18 +1,15 @@
 """Reads the signatures and annotations of a user's code, which may have names that only type checkers know.
 
-Since Python 3.14, ``inspect`` evaluates all annotations of an object when it reads one. If that fails, these functions
+``inspect`` evaluates all annotations of an object when it reads one. If that fails, these functions
 return them as text, just as under ``from __future__ import annotations``. The caller resolves those that it needs.
 """
 
 from __future__ import annotations
 
+import annotationlib
 import inspect
-import sys
 from collections.abc import Callable
 from typing import Any
-
-if sys.version_info >= (3, 14):
-    import annotationlib
 
 __all__ = ["read_annotations", "read_signature"]
 
@@ -22,9 +19,7 @@ def read_signature(function: Callable[..., Any]) -> inspect.Signature:
     try:
         return inspect.signature(function)
     except Exception:  # evaluating an annotation may raise anything
-        if sys.version_info >= (3, 14):
-            return inspect.signature(function, annotation_format=annotationlib.Format.STRING)
-        raise
+        return inspect.signature(function, annotation_format=annotationlib.Format.STRING)
 
 
 def read_annotations(owner: Callable[..., Any]) -> dict[str, Any]:
@@ -32,6 +27,4 @@ def read_annotations(owner: Callable[..., Any]) -> dict[str, Any]:
     try:
         return inspect.get_annotations(owner)
     except Exception:  # evaluating an annotation may raise anything
-        if sys.version_info >= (3, 14):
-            return annotationlib.get_annotations(owner, format=annotationlib.Format.STRING)
-        raise
+        return annotationlib.get_annotations(owner, format=annotationlib.Format.STRING)

@@ -15,7 +15,7 @@ def members_of(cls: type, kind: type[T]) -> dict[str, T]:
     This is a faster ``inspect.getmembers()``, which leaves out the attributes of ``object``.
     """
     names: set[str] = set().union(*map(vars, cls.__mro__[:-1]))
-    # Since Python 3.14, reading this attribute evaluates the annotations, which may fail.
+    # Reading this attribute evaluates the annotations, which may fail.
     names.discard("__annotations__")
     members: dict[str, Any] = {name: getattr(cls, name, None) for name in sorted(names)}
     return {name: member for name, member in members.items() if isinstance(member, kind)}

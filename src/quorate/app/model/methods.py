@@ -299,7 +299,7 @@ class Method(BaseMethod):
         self._arguments_type: Final = tuple[tuple(hints)]  # type: ignore[misc]
         self._decode_exact = types.arguments_decoder.decode
         try:
-            fields: list[Any] = list(map(self._field, self.parameters, types.adapted))
+            fields: list[Any] = list(map(self._field, self.parameters, types.adapted, strict=False))
             arguments = msgspec.defstruct(f"{component}_{name}", fields, array_like=True, kw_only=True)
             self._arguments: Final = codec.decoder(arguments)
             self._decode_result = ignoring_removed_fields(types.result_decoder.decode, result)

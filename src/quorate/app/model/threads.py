@@ -23,7 +23,6 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, final
 from quorate._system import thread_clock
 from quorate.app.core._core import Deadlines
 from quorate.app.model.thread_activity import ThreadActivity
-from quorate.engine.queues import get_within
 from quorate.errors import NoQuorum, Overloaded
 
 __all__ = ["LateThread", "StepThreads", "ThreadPlace", "ThreadPool", "current_place"]
@@ -374,7 +373,7 @@ class ThreadPool:
     def _wait_for_wakeup(self, wakeups: queue.SimpleQueue[None]) -> bool:
         """Wait for work as an idle thread. Returns False if none has come in time, and the thread should end."""
         try:
-            get_within(wakeups, 0 if self._is_closed else IDLE_SECONDS)
+            wakeups.get(timeout=0 if self._is_closed else IDLE_SECONDS)
         except queue.Empty:
             with self._lock:
                 if self._idle.pop(wakeups, False) is None:

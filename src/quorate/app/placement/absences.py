@@ -25,7 +25,6 @@ from quorate.app.placement.patience import Evidence, JoinableTime, Verdict, deci
 from quorate.app.placement.table import PROCESSES, WORKERS
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.reserve import commit_with_reserve
-from quorate.app.transport.waiting import wait_for
 from quorate.errors import QuorateError
 
 __all__ = ["Absences"]
@@ -171,8 +170,8 @@ class Absences:
             elif verdict != last_verdict and absence.sign != "unknown" and (text := self.explain(absence.process.id)):
                 level, last_verdict = logging.WARNING if verdict == "frozen" else logging.INFO, verdict
                 _log.log(level, "%s", text)
-            with contextlib.suppress(asyncio.TimeoutError):
-                await wait_for(absence.changed.wait(), CHECK_SECONDS)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(absence.changed.wait(), CHECK_SECONDS)
 
     async def _give_away(self, absence: _Absence) -> None:
         process = absence.process

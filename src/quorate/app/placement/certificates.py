@@ -1,8 +1,7 @@
 """The certificates in the table, with which the processes of an app encrypt their connections.
 
-Before 3.13, Python's ssl has no pre-shared keys. The app therefore keeps a self-signed certificate and its private key
-in the cluster, next to the table of its workers. Every process that may read the keys of the app there can call its
-workers, and no other process can.
+The app keeps a self-signed certificate and its private key in the cluster, next to the table of its workers. Every
+process that may read the keys of the app there can call its workers, and no other process can.
 
 While a certificate is being replaced, there are two of them. Every process accepts both, and presents the older one
 until it is deleted. By then, all other processes know the newer one.

@@ -42,7 +42,6 @@ from quorate.app.placement.take_overs import ReplaceClaims, share_transactions
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.app.transport.stamps import BLANK_STAMP
-from quorate.app.transport.waiting import wait_for
 from quorate.backends.service import KeyReserved, NoSpace
 from quorate.client.backend import ClientSession
 from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected, SessionLost, Unsupported
@@ -410,8 +409,8 @@ class Membership:
             for slot_ids in in_batches(decisions.releases, placer.hand_over_size()):
                 self._start(self._release(session, placer, [host.owned[slot_id] for slot_id in slot_ids]))
             timeout = None if decisions.wake_at is None else max(decisions.wake_at - time.monotonic(), 0.001)
-            with contextlib.suppress(asyncio.TimeoutError):
-                await wait_for(self._changed.wait(), timeout)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._changed.wait(), timeout)
 
     def prolong(self) -> None:
         """Keep the session alive for another lease, although the event loop is delayed. Any thread may call this."""

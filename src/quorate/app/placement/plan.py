@@ -18,9 +18,9 @@ import weakref
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Final, TypeAlias
 
-from quorate._cached import cached_property
 from quorate.app.core.batches import guarded_rows_max, in_batches
 from quorate.app.core.records.slots import Declaration, Slot, SlotId
 from quorate.app.placement.jobs import place_jobs, without_outdated

@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable
 from typing import Final, TypeAlias, final
 
 from quorate.app.core.records.slots import SlotId
-from quorate.app.transport.waiting import wait_for
 from quorate.client.capabilities import QUORATE, Capabilities
 
 __all__ = ["ReplaceClaims", "share_transactions"]
@@ -57,8 +56,8 @@ class _Groups:
     async def _gather(self, epochs: dict[SlotId, int], previous_ended: asyncio.Event) -> dict[SlotId, int]:
         gathered = self._gathered = dict(epochs)
         try:
-            with contextlib.suppress(asyncio.TimeoutError):
-                await wait_for(previous_ended.wait(), WAIT_SECONDS)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(previous_ended.wait(), WAIT_SECONDS)
         finally:
             self._gathered = None
         return gathered

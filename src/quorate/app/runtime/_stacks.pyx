@@ -5,11 +5,10 @@
 A frame points into the memory of its thread. If that thread returns from a function while another one reads the frame,
 the reader uses freed memory. So the thread must not run during the copy. This module keeps the GIL meanwhile, or pauses
 all other threads if Python has no GIL. In both cases the copy must run no Python code, which could release the GIL or
-wait for a paused thread. Free-threaded 3.13 offers no pause, so the copy is not safe there.
+wait for a paused thread.
 """
 
 cimport cython
-from cpython.version cimport PY_VERSION_HEX
 
 import sys
 
@@ -18,8 +17,8 @@ cdef extern from "Python.h":
     """
     #include "frameobject.h"
 
-    #if defined(Py_GIL_DISABLED) && PY_VERSION_HEX >= 0x030E0000
-    /* These are private, but exported since 3.14, because asyncio needs them to read the tasks of other threads. */
+    #ifdef Py_GIL_DISABLED
+    /* These are private, but exported, because asyncio needs them to read the tasks of other threads. */
     PyAPI_FUNC(void) _PyEval_StopTheWorld(PyInterpreterState *interpreter);
     PyAPI_FUNC(void) _PyEval_StartTheWorld(PyInterpreterState *interpreter);
     #define CAN_PAUSE_THREADS 1
@@ -42,10 +41,6 @@ cdef extern from "Python.h":
     }
 
     /* A frame's attributes would be simpler, but reading them may run audit hooks or wait for the lock of types. */
-    #if PY_VERSION_HEX < 0x030B0000
-    #define PyFrame_GetGlobals(frame) Py_NewRef((frame)->f_globals)
-    #define PyFrame_GetLasti(frame) ((frame)->f_lasti * (int)sizeof(_Py_CODEUNIT))
-    #endif
     #define code_of_frame(frame) ((PyObject *)PyFrame_GetCode((PyFrameObject *)(frame)))
     #define globals_of_frame(frame) PyFrame_GetGlobals((PyFrameObject *)(frame))
     #define offset_of_frame(frame) PyFrame_GetLasti((PyFrameObject *)(frame))
@@ -61,8 +56,6 @@ cdef extern from "Python.h":
     int offset_of_frame(object frame) noexcept
     object caller_of_frame(object frame)
     int line_of_instruction(object code, int offset) noexcept
-    bint PyGC_Disable() noexcept
-    bint PyGC_Enable() noexcept
 
 cdef enum:
     INSTRUCTION_BYTES = 2
@@ -90,16 +83,7 @@ def copy_stack(thread_id):
 
 
 cdef list copy_under_gil(thread_id):
-    # Finding a frame's caller allocates. Before Python 3.12, that can start a garbage collection, whose finalizers may
-    # release the GIL.
-    cdef bint was_collecting = False
-    if PY_VERSION_HEX < 0x030C0000:
-        was_collecting = PyGC_Disable()
-    try:
-        return copy_frames(sys._current_frames().get(thread_id))
-    finally:
-        if was_collecting:
-            PyGC_Enable()
+    return copy_frames(sys._current_frames().get(thread_id))
 
 
 cdef list copy_during_pause(unsigned long thread_id):

@@ -7,7 +7,6 @@ import contextvars
 import functools
 import inspect
 import logging
-import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from operator import attrgetter
 from typing import Any, Final, final
@@ -67,7 +66,7 @@ class _WithoutExit(Coroutine[Any, Any, Any]):
     cr_code = property(attrgetter("coroutine.cr_code"))
     cr_frame = property(attrgetter("coroutine.cr_frame"))
     cr_running = property(attrgetter("coroutine.cr_running"))
-    cr_state = property(attrgetter("coroutine.cr_state"))  # since Python 3.15
+    cr_state = property(attrgetter("coroutine.cr_state"))
     cr_suspended = property(attrgetter("coroutine.cr_suspended"))
 
 
@@ -84,7 +83,7 @@ def _guarding(former: Any) -> Any:
     """Return a task factory that wraps the tasks of invocations, and is otherwise like the loop's former one."""
     if former is None or former is _create_task or (inspect.isfunction(former) and former in _guarding_factories):
         return former or _create_task
-    if sys.version_info >= (3, 12) and getattr(former, "__code__", None) is asyncio.eager_task_factory.__code__:
+    if getattr(former, "__code__", None) is asyncio.eager_task_factory.__code__:
         # AnyIO recognizes an eager factory by its code, and takes the constructor out of it to start a task lazily.
         construct = former.__closure__[0].cell_contents
         factory = asyncio.create_eager_task_factory(lambda task, **options: construct(_guarded(task), **options))

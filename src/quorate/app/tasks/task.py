@@ -8,6 +8,7 @@ import itertools
 import re
 import types
 from collections.abc import AsyncIterable, Callable, Coroutine, Iterable, Sequence
+from functools import cached_property
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -25,7 +26,6 @@ from typing import (
 
 import msgspec
 
-from quorate._cached import cached_property
 from quorate._forks import after_fork
 from quorate.app.calling.detached import DetachedCaller
 from quorate.app.core._core import Step, StepContext, new_message, new_message_id
@@ -137,7 +137,7 @@ class Task(Generic[P, R]):
         ]
         sent = [parameter for parameter in parameters if parameter.name not in injected_names]
         self._types: Final = FunctionTypes(f"{name}.start()", function, sent, codec, may_be_variadic=True)
-        fields = list(map(_input_field, self._types.parameters, self._types.adapted))
+        fields = list(map(_input_field, self._types.parameters, self._types.adapted, strict=False))
         variadic = VariadicParameters(name, parameters, injected_names) if any(map(is_variadic, sent)) else None
         self._variadic: Final = variadic
         self._input_type: Final = (

@@ -97,7 +97,7 @@ class Connection(BaseConnection, asyncio.BufferedProtocol):
         """See :class:`asyncio.BufferedProtocol`."""
         self.open = False
         if self._transport is not None:
-            self._transport.close()  # Python 3.10 warns about a TLS transport that only the peer has closed
+            self._transport.close()  # also if only the peer has closed a TLS transport
         self._long.clear()
         self._batch.clear()
         self._followers.clear()

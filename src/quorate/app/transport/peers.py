@@ -43,7 +43,6 @@ from quorate.app.transport.connection import CLOSE_SECONDS, Connection
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.routes import Router
 from quorate.app.transport.stamps import OtherCopy, OtherVersion, StampChecker, StampSource, StampUnavailable
-from quorate.app.transport.waiting import wait_for
 from quorate.app.tunnel.tunnel import Tunnel
 from quorate.engine.addresses import split_address
 from quorate.errors import ConnectionLost, Moved, Overloaded, QuorateError, Unreachable
@@ -243,12 +242,12 @@ class _ConnectionAttempt:
         try:
             with contextlib.ExitStack() as unused:
                 stream = self._tunnel and unused.enter_context(await self._tunnel.connect(self.peer.process))
-                challenge = await wait_for(self._connect(stream, unused), seconds)
+                challenge = await asyncio.wait_for(self._connect(stream, unused), seconds)
             if self.peer.process not in ("", process_id(challenge.stamp)):
                 raise ConnectionError("another worker, or another copy of the app, answers at that address")
         except BaseException as error:
             self.close()  # the connection may be open even if this task was canceled
-            if not isinstance(error, (OSError, asyncio.TimeoutError)):
+            if not isinstance(error, OSError):
                 raise
             why = str(error) or f"no answer within {seconds:g} s"
             raise Unreachable(why if self._tunnel is None else f"through the tunnel: {why}") from None
@@ -532,7 +531,7 @@ class Peers:
         answer = peer.stamp_answer if was_asked else None
         self._checking_stamps.add(peer.route)
         try:
-            has_passed = await wait_for(checker.verify(peer.name, stamp, answer), STAMP_CHECK_SECONDS)
+            has_passed = await asyncio.wait_for(checker.verify(peer.name, stamp, answer), STAMP_CHECK_SECONDS)
         except (TimeoutError, QuorateError) as error:
             why = str(error) or f"no answer within {STAMP_CHECK_SECONDS:g} s"
             raise StampUnavailable(

@@ -6,9 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Iterable
 from typing import TypeVar, cast
 
-from quorate.client.waiting import wait_for
-
-__all__ = ["gather_all", "wait_for"]
+__all__ = ["gather_all"]
 
 T = TypeVar("T")
 

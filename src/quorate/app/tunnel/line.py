@@ -13,7 +13,6 @@ from quorate.app.core.forks import close_in_forks
 from quorate.app.tunnel.keepalives import receives_keepalives
 from quorate.app.tunnel.signs import FIND_ENDS, Ends, has_remote_proxy, life_sign_sql
 from quorate.app.tunnel.table import CHANNEL, EXCHANGE
-from quorate.client.waiting import wait_for
 from quorate.postgres.url import DatabaseUrl
 
 if TYPE_CHECKING:
@@ -85,7 +84,7 @@ class TunnelConnection:
     async def _connect(self) -> None:
         while self._connection is None or self._connection.driver.is_closed():
             try:
-                connection, suspects_proxy = await wait_for(self._listen(), self._database.url.timeout)
+                connection, suspects_proxy = await asyncio.wait_for(self._listen(), self._database.url.timeout)
                 if suspects_proxy and self._is_worker:
                     await self._show_sign_unless_proxy(connection)
             except Exception as error:

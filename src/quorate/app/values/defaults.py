@@ -7,7 +7,6 @@ sent instead, and the worker puts the default back. A default that fits its anno
 
 from __future__ import annotations
 
-import builtins
 import contextlib
 from collections.abc import Hashable, Iterator
 from types import NoneType
@@ -22,7 +21,7 @@ from quorate.app.values.codec import Codec, custom_classes
 __all__ = ["admit_default", "refused_defaults"]
 
 _TYPES_WITH_NONE: Final = (NoneType, Any, object, msgspec.Raw)
-_SENTINEL_CLASSES: Final = (object, getattr(builtins, "sentinel", object))  # Python 3.15 adds sentinel()
+_SENTINEL_CLASSES: Final = (object, sentinel)
 
 
 def admit_default(parameter: Field, codec: Codec) -> Field:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import annotationlib
 import contextlib
 import enum
 import functools
@@ -46,9 +47,6 @@ from quorate.errors import (
 )
 from quorate.limits import VALUE_BYTES_MAX
 from quorate.mapping import models
-
-if sys.version_info >= (3, 14):
-    import annotationlib
 
 __all__ = [
     "Exceptions",
@@ -440,7 +438,7 @@ def _annotations(cls: type[Exception]) -> Iterator[tuple[str, Any]]:
     Each item is ``(name, type)``, or ``(name, error)`` if the annotation cannot be resolved. A later item overrides an
     earlier one with the same name.
     """
-    for name in dir(cls):  # since Python 3.14, reading __annotations__ evaluates the annotations, which may fail
+    for name in dir(cls):  # reading __annotations__ evaluates the annotations, which may fail
         if name != "__annotations__" and isinstance(member := getattr(cls, name, None), property):
             yield from ((name, hint) for part, hint in _resolved_annotations(member.fget) if part == "return")
     bases = cls.__mro__[::-1]
@@ -456,10 +454,7 @@ def _resolved_annotations(annotated: Any) -> Iterator[tuple[str, Any]]:
         names = getattr(inspect.unwrap(annotated), "__globals__", {})
     else:
         return
-    if sys.version_info >= (3, 14):
-        hints = annotationlib.get_annotations(annotated, format=annotationlib.Format.FORWARDREF)
-    else:
-        hints = inspect.get_annotations(annotated)
+    hints = annotationlib.get_annotations(annotated, format=annotationlib.Format.FORWARDREF)
     for name, hint in hints.items():
         try:
             yield name, get_type_hints(SimpleNamespace(__annotations__={name: hint}), names)[name]

@@ -178,7 +178,7 @@ def copy_flags(data: bytes, old_data: bytes) -> bytes:
     if is_secret(old_data):
         return flag_secret(data) or data
     if is_array(data) and is_array(old_data) and len(items := items_of(data)) == len(old_items := items_of(old_data)):
-        return build_array(map(copy_flags, items, old_items))
+        return build_array(map(copy_flags, items, old_items, strict=False))
     if not (is_map(data) and is_map(old_data)):
         return data
     by_name, pairs = {name_of(key) or key: (key, item) for key, item in pairs_of(old_data)}, []

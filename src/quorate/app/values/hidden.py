@@ -13,11 +13,11 @@ import functools
 import re
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from functools import cached_property
 from typing import Any, Final, NamedTuple, TypeVar, final, get_args
 
 import msgspec
 
-from quorate._cached import cached_property
 from quorate.app.values import flags
 from quorate.app.values.annotations import (
     cached_by_annotation,

@@ -41,7 +41,7 @@ _INTERNAL_METHODS: Final = (
 """Middleware and observers are not called for these methods."""
 _UNRESERVED_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_execute", "__getattr__"}
 """Names that users may give to steps, signals and outputs, although ``Workflow`` or ``WorkflowHandle`` has them too."""
-# __annotations__ is left out because, since Python 3.14, reading it evaluates the annotations, which may fail.
+# __annotations__ is left out because reading it evaluates the annotations, which may fail.
 _RESERVED_NAMES: Final = sorted({*dir(Workflow)} - _UNRESERVED_NAMES - {"__annotations__"})
 _INVALID_STEP_NAMES: Final = {*_RESERVED_NAMES, *vars(WorkflowHandle)} - _UNRESERVED_NAMES
 _OUTCOME: Final = JournalEntry | None

@@ -21,7 +21,6 @@ from quorate.backends.consul.reader import not_consul
 from quorate.backends.consul.wire import Agents, Answer
 from quorate.backends.reply import Reply, carry, no_pause
 from quorate.client.flow import Flow
-from quorate.engine.queues import get_within
 from quorate.engine.slot import Slot
 from quorate.errors import AccessDenied, Indeterminate, NoQuorum, Overloaded, Rejected, SessionLost
 
@@ -236,7 +235,7 @@ class SessionRenewer:
             due = [lease.renew(now) for lease in list(self._leases)]
             due += [now + PAUSE_SECONDS * 5 for lease in list(self._to_destroy) if self._try_to_destroy(lease)]
             try:
-                get_within(self._wake_ups, min(due, default=now + 60.0) - now)
+                self._wake_ups.get(timeout=max(min(due, default=now + 60.0) - now, 0))
             except queue.Empty:
                 pass
         self._agents.close()

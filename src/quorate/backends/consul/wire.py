@@ -23,7 +23,6 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 from quorate._inherited import DaemonThread, block_sigpipe, rest_if_forked
 from quorate.backends.reply import Reply
 from quorate.engine.handshakes import start_tls
-from quorate.engine.queues import get_within
 from quorate.engine.slot import Slot
 from quorate.errors import (
     AccessDenied,
@@ -349,7 +348,7 @@ class Agents:
         self._waiting.put(True)
         while True:
             try:
-                job = get_within(self._jobs, IDLE_SECONDS)
+                job = self._jobs.get(timeout=IDLE_SECONDS)
             except queue.Empty:
                 rest_if_forked(self.process)
                 job = None

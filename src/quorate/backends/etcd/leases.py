@@ -34,7 +34,6 @@ from quorate.backends.layout import Layout
 from quorate.backends.reply import Reply, carry, no_pause, settled
 from quorate.backends.service import REFUSED, Use
 from quorate.client.flow import Flow
-from quorate.engine.queues import get_within
 from quorate.engine.slot import Slot
 from quorate.errors import Indeterminate, LimitExceeded, NoQuorum, QuorateError, SessionLost
 
@@ -309,7 +308,7 @@ class LeaseRenewer:
     def _wait(self, seconds: float) -> None:
         """Wait for ``seconds``, or until :meth:`wake` is called."""
         try:
-            get_within(self._wake_ups, seconds)
+            self._wake_ups.get(timeout=max(seconds, 0))
             while True:
                 self._wake_ups.get_nowait()
         except queue.Empty:

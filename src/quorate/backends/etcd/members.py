@@ -14,7 +14,6 @@ from quorate.backends.reply import Reply, carry, no_pause
 from quorate.backends.tls import context_of
 from quorate.backends.urls import ServiceUrl
 from quorate.client.flow import Flow
-from quorate.engine.queues import get_within
 from quorate.errors import AccessDenied, ConfigError, Indeterminate, NoQuorum, Overloaded, Rejected
 
 __all__ = ["Members"]
@@ -57,7 +56,7 @@ class Members:
             for _ in asked:
                 try:
                     left = deadline - time.monotonic() if chosen is None else OTHERS_SECONDS
-                    connection, reply = get_within(answers, left)
+                    connection, reply = answers.get(timeout=max(left, 0))
                 except queue.Empty:
                     break
                 if isinstance(reply.error, (NoQuorum, Overloaded, Indeterminate)):

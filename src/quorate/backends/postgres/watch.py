@@ -30,7 +30,6 @@ from quorate.backends.postgres.channel import StatementChannel
 from quorate.backends.postgres.claim_pace import ClaimPace
 from quorate.backends.postgres.thread import LoopThread, wait_until_set
 from quorate.backends.service import Feed, KeyRow
-from quorate.client.waiting import wait_for
 from quorate.errors import Indeterminate, QuorateError, Unreachable
 from quorate.limits import KEY_BYTES_MAX
 from quorate.postgres.driver import asyncpg
@@ -250,7 +249,7 @@ class Watcher:
             # A pooler would pass our notifications to other clients, or drop them.
             if is_direct := await connection.is_direct(LISTENER_SECONDS):
                 driver.add_termination_listener(self._handle_termination)
-                await wait_for(driver.add_listener(head.channel, self._handle_notification), LISTENER_SECONDS)
+                await asyncio.wait_for(driver.add_listener(head.channel, self._handle_notification), LISTENER_SECONDS)
             is_reusable = True
         except asyncpg.PostgresError as error:
             is_reusable = error.severity_en == "ERROR"

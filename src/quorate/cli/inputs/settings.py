@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import difflib
-import importlib
 import os
 import re
-import sys
+import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import fields
 from pathlib import Path
@@ -129,9 +128,8 @@ def read_file(path: Path, known: Mapping[str, type]) -> dict[str, Any]:
     """
     text = ""
     try:
-        toml = importlib.import_module("tomllib" if sys.version_info >= (3, 11) else "tomli")
         text = decode_text(path.read_bytes(), str(path))
-        settings: dict[str, Any] = toml.loads(text)
+        settings: dict[str, Any] = tomllib.loads(text)
         if is_too_deep(settings):
             raise RecursionError
     except RecursionError:

@@ -36,7 +36,7 @@ def hides_locals(function: F) -> F:
         try:
             return function(*arguments, **named)
         except BaseException as error:
-            del arguments, named  # Python 3.10 puts this frame back into the traceback
+            del arguments, named  # this frame is still running, so it cannot be cleared
             hide_own_locals(error)
             raise
 

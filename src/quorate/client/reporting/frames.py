@@ -6,15 +6,11 @@ no ``repr()`` masks a secret. So do the frames of the libraries that Quorate cal
 
 from __future__ import annotations
 
-import builtins
-import gc
-import inspect
-import opcode
 import sys
 import traceback
 from collections.abc import Iterator
 from types import FrameType, FunctionType, TracebackType
-from typing import Any, Final, cast
+from typing import Final
 
 __all__ = ["free_locals", "hide_own_locals", "is_own_frame", "members_of"]
 
@@ -29,13 +25,11 @@ _MASKING_MODULE: Final = "django.views.decorators.debug"
 
 Django reads those frames to learn which of the program's variables it has to mask.
 """
-_RESUMABLE: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 
 def members_of(error: BaseException) -> tuple[BaseException, ...]:
     """Return the members of an exception group, and nothing for any other exception."""
-    module = builtins if sys.version_info >= (3, 11) else sys.modules.get("exceptiongroup")  # the backport
-    return cast(Any, error).exceptions if isinstance(error, getattr(module, "BaseExceptionGroup", ())) else ()
+    return error.exceptions if isinstance(error, BaseExceptionGroup) else ()
 
 
 def is_own_frame(module: object, is_caller_own: bool) -> bool:
@@ -104,24 +98,8 @@ def free_locals(error: BaseException) -> None:
 
 def _clear(frame: FrameType) -> bool:
     """Free the variables of a frame if its function has ended. Return whether they were freed."""
-    if _may_be_suspended(frame):
-        return False
     try:
         frame.clear()
-    except RuntimeError:  # the function is still running
+    except RuntimeError:  # the function is running or suspended
         return False
-    frame.f_locals  # noqa: B018  # before Python 3.13, this empties the copy that Sentry has made
     return True
-
-
-def _may_be_suspended(frame: FrameType) -> bool:
-    """Return whether ``frame.clear()`` might close a suspended coroutine or generator. Python 3.13 raises instead."""
-    if sys.version_info >= (3, 13) or not frame.f_code.co_flags & _RESUMABLE:
-        return False
-    if sys.version_info >= (3, 11):
-        return not gc.is_tracked(frame)  # a frame is tracked once its function has ended
-    if frame.f_lasti < 0:  # the function has not begun, as in _copy_without_locals()
-        return True
-    # Python 3.10 suspends a frame at a `yield`, or at the instruction before an `await` or a `yield from`.
-    last, *following = (opcode.opname[code] for code in frame.f_code.co_code[frame.f_lasti : frame.f_lasti + 4 : 2])
-    return last == "YIELD_VALUE" or following == ["YIELD_FROM"]

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Final, Protocol, final
 
 from quorate._inherited import DaemonThread
 from quorate.engine.addresses import Address, parse_address
-from quorate.engine.queues import get_within
 from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected
 from quorate.node.autopilot import network
 from quorate.node.autopilot.documents import ROSTER_KEY, TOPIC, Card, Message, Record, Roster, from_json, to_json
@@ -210,7 +209,7 @@ class Runner:
 
     def _take_events(self, timeout: float) -> bool:
         try:
-            get_within(self._events, timeout)(time.monotonic())
+            self._events.get(timeout=max(timeout, 0))(time.monotonic())
         except queue.Empty:
             return False
         while not self._events.empty():

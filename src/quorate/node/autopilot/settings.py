@@ -7,9 +7,9 @@ import logging
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final
 
-from quorate._cached import cached_property
 from quorate._switches import check_switch
 from quorate.engine.addresses import parse_address
 from quorate.errors import ConfigError

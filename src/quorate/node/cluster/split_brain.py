@@ -27,7 +27,6 @@ from typing import TYPE_CHECKING, Any, Final, final
 
 from quorate._inherited import DaemonThread
 from quorate.engine.addresses import parse_address
-from quorate.engine.queues import get_within
 from quorate.errors import ConfigError, NodeFailed, QuorateError
 from quorate.limits import MEMBERS_MAX
 from quorate.node.cluster.bulletin import Bulletin, Topics, read_bulletin
@@ -154,7 +153,7 @@ class _Watch:
         pause = 0.0 if self._is_guarding else EMPTY_PAUSE_SECONDS
         while True:
             with contextlib.suppress(queue.Empty):
-                get_within(self._ended, pause)
+                self._ended.get(timeout=max(pause, 0))
                 return
             try:
                 if self._holds_votes:

@@ -16,7 +16,6 @@ from typing import Any, Final
 
 from quorate._inherited import DaemonThread
 from quorate.engine.messages import TOO_OLD
-from quorate.engine.queues import get_within
 from quorate.errors import QuorateError
 from quorate.node.cluster.hand_over import HandOver
 from quorate.node.cluster.membership import ASK_SECONDS, OWN_VIEW, REQUEST_MEMBERS, Membership
@@ -140,7 +139,7 @@ class WarningLog:
         hand_over = HandOver(self._name)
         while True:
             with contextlib.suppress(queue.Empty):
-                get_within(self._ended, HURRIED_CHECK_SECONDS if hand_over.is_pending else CHECK_SECONDS)
+                self._ended.get(timeout=HURRIED_CHECK_SECONDS if hand_over.is_pending else CHECK_SECONDS)
                 return
             run = self._run()
             if run is None:

@@ -160,7 +160,7 @@ async def work(url: str, name: str) -> None:
                     await input_end
         except QuorateError as error:
             print(f"{name} cannot join: {error}", file=sys.stderr, flush=True)
-            with contextlib.suppress(asyncio.TimeoutError):
+            with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(asyncio.shield(input_end), RETRY_SECONDS)
 
 

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 if __name__.startswith("shop."):
-    from .api import task
+    from django.tasks import task
 else:
     import quorate.app as q
 

@@ -1,8 +1,7 @@
 """Tasks of Django that make one request to their backend when they are released; see chained_app.py."""
 
+from django.tasks import base
 from patient_app import block, note, wait
-
-from quorate.app.django.task_api import base
 
 
 @base.task(queue_name="mail")

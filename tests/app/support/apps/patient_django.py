@@ -1,8 +1,7 @@
 """The tasks of patient_app.py for Django."""
 
+from django.tasks import base
 from patient_app import block, wait
-
-from quorate.app.django.task_api import base
 
 
 @base.task

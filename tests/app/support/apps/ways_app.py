@@ -6,7 +6,6 @@ import multiprocessing
 import os
 import signal
 import subprocess
-import sys
 import threading
 import time
 import weakref
@@ -109,7 +108,7 @@ async def act_async():
     try:
         act()
     except OSError as error:
-        buffer.last_error = error if sys.version_info >= (3, 11) else None
+        buffer.last_error = error
         raise
     finally:
         held.add(buffer)

@@ -7,6 +7,7 @@ import functools
 import uuid
 
 from django.db import connections
+from django.tasks import default_task_backend, signals
 from django.test import TransactionTestCase
 
 import quorate.app as q
@@ -15,7 +16,6 @@ from quorate.app.workflows.operations.control import RunControl
 from quorate.testing import run_app_sync
 
 from . import lingering
-from .api import default_task_backend, signals
 from .lingering import events_of, note
 from .tests import fresh, until, with_one_child, with_options, worker
 

@@ -1,6 +1,6 @@
 """A module that workers import only if OPTIONS["modules"] names it."""
 
-from .api import task
+from django.tasks import task
 
 
 @task

@@ -7,6 +7,7 @@ from unittest import mock
 
 from django.conf import settings
 from django.core.management import CommandError, call_command
+from django.tasks import exceptions
 from django.test import SimpleTestCase, TransactionTestCase, override_settings
 
 from quorate import ConfigError
@@ -14,7 +15,6 @@ from quorate.app.django import url
 from quorate.testing import run_app_sync
 
 from . import tasks
-from .api import exceptions
 from .own import app, echo
 
 OWN_URL = os.environ["OWN_URL"]

@@ -5,9 +5,9 @@ import contextlib
 import time
 from pathlib import Path
 
-import quorate.app as q
+from django.tasks import signals, task
 
-from .api import signals, task
+import quorate.app as q
 
 
 def note(name, event):

@@ -12,12 +12,11 @@ import weakref
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
 from django.db import connection, connections
+from django.tasks import default_task_backend, signals, task
 from django.utils import translation
 
 import quorate.app as q
 from quorate.app.model.context import current
-
-from .api import default_task_backend, signals, task
 
 started = []
 heard_here = []

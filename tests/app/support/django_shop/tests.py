@@ -22,6 +22,8 @@ from django.core import checks
 from django.core.management import CommandError, call_command
 from django.db import connection, connections, transaction
 from django.db.backends.signals import connection_created
+from django.tasks import default_task_backend, exceptions, signals
+from django.tasks.exceptions import InvalidTask
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
 
 import quorate.app as q
@@ -42,7 +44,6 @@ from quorate.errors import ConfigError, LimitExceeded, StepFailed
 from quorate.testing import run_app_sync
 
 from . import bare, extra, flows, tasks
-from .api import InvalidTask, default_task_backend, exceptions, signals
 
 logging.disable(logging.ERROR)
 BACKEND = "quorate.app.django.Backend"

@@ -2,9 +2,9 @@
 
 from django.db import transaction
 from django.http import JsonResponse
+from django.tasks import exceptions
 from django.urls import path
 
-from .api import exceptions
 from .tasks import store
 
 

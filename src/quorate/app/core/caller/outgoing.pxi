@@ -92,7 +92,7 @@ cdef class BaseCaller:
     cdef readonly list _injectors
     cdef dict peers_by_worker, classes
     cdef int64_t last_number
-    cdef object thread  # or greenlet; asking for the running loop costs a system call before Python 3.12
+    cdef object thread  # or greenlet; asking for the running loop costs more
 
     calls = _reference_class = _call_from_elsewhere = _inherit = _change_name = _wait_for_owner = _connect = abstract
     _error_of = _retry = _raise = abstract

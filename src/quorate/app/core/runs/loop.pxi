@@ -4,7 +4,7 @@ cdef extern from *:
     """
     /* These replace a hook of sys.set_asyncgen_hooks() and return the former one. None stands for no hook. The public
        functions would add a tenth to a step's cost, so the thread state is written directly if its layout is known. */
-    #if PY_VERSION_HEX < 0x030F0000 && !defined(QUORATE_PORTABLE)
+    #if PY_VERSION_HEX < 0x03100000 && !defined(QUORATE_PORTABLE)
     static PyObject *quorate_swap_hook(PyObject **hook, PyObject *next) {
         PyObject *former = *hook;
         *hook = next == Py_None ? NULL : Py_NewRef(next);
@@ -28,53 +28,27 @@ cdef extern from *:
     #define swap_finalizer(hook) quorate_swap_hook(1, hook)
     #endif
 
-    /* Before Python 3.12, asyncio._set_running_loop() wraps the loop in a new holder object, which costs a system call.
-       This swaps the loop inside the existing holder instead. It returns 0 if ``running`` has no such holder. */
-    static int quorate_swap_loop(PyObject *key, PyObject *running, PyObject *loop) {
-    #if PY_VERSION_HEX < 0x030C0000
-        typedef struct { PyObject_HEAD PyObject *loop; } Holder;
-        PyObject *table = PyThreadState_GetDict(), *holder = table ? PyDict_GetItem(table, key) : NULL;
-        int is_holder = holder != NULL && strcmp(Py_TYPE(holder)->tp_name, "_RunningLoopHolder") == 0;
-        if (is_holder && running != Py_None && ((Holder *)holder)->loop == running) {
-            Py_SETREF(((Holder *)holder)->loop, Py_NewRef(loop));
-            return 1;
-        }
-    #endif
-        return 0;
-    }
-
-    /* What sys._getframe() and sys.exc_info()[1] return. */
+    /* What sys._getframe() and sys.exception() return. */
     static PyObject *quorate_innermost_frame(void) {
         PyObject *frame = (PyObject *)PyEval_GetFrame();
         return Py_NewRef(frame == NULL ? Py_Ellipsis : frame);
     }
     static PyObject *quorate_handled_error(void) {
-        PyObject *type, *error, *traceback;
-        PyErr_GetExcInfo(&type, &error, &traceback);
-        Py_XDECREF(type);
-        Py_XDECREF(traceback);
+        PyObject *error = PyErr_GetHandledException();
         return error == NULL ? Py_NewRef(Py_None) : error;
     }
     """
-    bint quorate_swap_loop(object key, object running, object loop)
     object quorate_innermost_frame()
     object quorate_handled_error()
     object swap_first_iteration(object hook)
     object swap_finalizer(object hook)
 
 cdef object SET_RUNNING_LOOP = asyncio._set_running_loop, CURRENT_TASK = asyncio.current_task
-if sys.version_info < (3, 12):  # in these versions, current_task() is a slow Python wrapper of this dict
-    CURRENT_TASK = asyncio.tasks._current_tasks.get
-cdef object GET_FRAME = sys._getframe, RUNNING_LOOP_KEY = sys.intern("__asyncio_running_event_loop__")
+cdef object GET_FRAME = sys._getframe
 
 # The most callbacks between two outcomes. Without a limit, polling with asyncio.sleep(0) would block the worker.
 CALLBACKS_MAX = 200_000
 cdef str KEEPS_YIELDING = "run() keeps yielding without a step: wait for a step, a signal or self.sleep() instead"
-
-
-cdef inline replace_running_loop(object running, object loop):
-    if not quorate_swap_loop(RUNNING_LOOP_KEY, running, loop):
-        SET_RUNNING_LOOP(loop)
 
 
 @cython.final
@@ -104,9 +78,9 @@ cdef class BaseRunLoop:
         """Make this loop the thread's running loop, in place of the worker's loop, until :meth:`leave`."""
         self.outer_task = CURRENT_TASK(self.outer)
         self.outer_frame, self._outer_error = quorate_innermost_frame(), quorate_handled_error()
-        if self.outer_task is not None:  # since Python 3.14, a thread has one current task for all loops
+        if self.outer_task is not None:  # a thread has one current task for all loops
             LEAVE_TASK(self.outer, self.outer_task)
-        replace_running_loop(self.outer, self)
+        SET_RUNNING_LOOP(self)
         self.outer_finalizer = swap_finalizer(self._close_generator)
         self.outer_first_iteration = swap_first_iteration(None)
 
@@ -115,7 +89,7 @@ cdef class BaseRunLoop:
         swap_first_iteration(self.outer_first_iteration)
         swap_finalizer(self.outer_finalizer)
         self.outer_task = self.outer_first_iteration = self.outer_finalizer = self.outer_frame = self._outer_error = None
-        replace_running_loop(self, self.outer)
+        SET_RUNNING_LOOP(self.outer)
         if task is not None:
             ENTER_TASK(self.outer, task)
 

@@ -1,6 +1,6 @@
 # Starts invocations, each with a task and context variables of its own. No other file of app/ uses asyncio's internals.
 #
-# Many calls return without waiting. A task would double their cost, and the eager task of Python 3.12 would still add
+# Many calls return without waiting. A task would double their cost, and an eager task would still add
 # about a sixth (bench/micro/test_calls.py). So the first step of an invocation runs at once, in the name of a spare task:
 # asyncio.current_task() and timeouts work as usual. If the invocation has to wait, the spare becomes its task for good.
 # asyncio documents the two functions that allow this under "Task lifetime support".
@@ -10,8 +10,6 @@
 
 cdef object ENTER_TASK = _enter_task, LEAVE_TASK = _leave_task, COUNT_WEAK_REFERENCES = weakref.getweakrefcount
 cdef object TASK_NAME = "quorate.app invocation"
-cdef bint TASKS_SHOW_CONTEXT = hasattr(asyncio.Task, "get_context")
-cdef bint TASKS_COUNT_CANCELS = hasattr(asyncio.Task, "uncancel")
 
 
 @cython.final
@@ -71,7 +69,7 @@ cdef class InvocationCoroutine(Awaitable):
             return False
         if name in ("cr_frame", "cr_await"):
             return None
-        if name == "cr_state":  # since Python 3.15, inspect.getcoroutinestate() reads only this
+        if name == "cr_state":  # inspect.getcoroutinestate() reads only this
             return "CORO_CLOSED"
         if name in ("__name__", "__qualname__") and self.invocation is not None and self.invocation.name is not None:
             return self.invocation.name if self.invocation.method is None else self.invocation.method.path
@@ -93,8 +91,7 @@ cdef class Spare(InvocationCoroutine):
             if error is not None:  # the task will pass the request on to what it waits for
                 task = asyncio.current_task()
                 task.cancel(*error.args[:1])
-                if TASKS_COUNT_CANCELS:
-                    task.uncancel()
+                task.uncancel()
             return self.hand_to_task(first)
         if self.invocation is not None:
             PyContext_Enter(self.variables)
@@ -223,8 +220,7 @@ cdef class Starter:
         spare.idle = Idle.__new__(Idle)
         spare.idle._loop = self.loop
         task = self.task = self.variables.copy().run(asyncio.Task, spare, loop=self.loop, name=TASK_NAME)
-        if TASKS_SHOW_CONTEXT:
-            task.get_context = spare.get_context
+        task.get_context = spare.get_context
         self.spare, self.attributes, self.weak_references = spare, None, COUNT_WEAK_REFERENCES(task)
         return spare
 
@@ -238,7 +234,7 @@ cdef class Starter:
         if self.attributes is None:
             self.attributes, self.get_name = PyObject_GenericGetDict(self.task, NULL), self.task.get_name
         return (
-            len(self.attributes) > TASKS_SHOW_CONTEXT
+            len(self.attributes) > 1  # get_context is ours
             or self.get_name() is not TASK_NAME
             or self.task._callbacks
             or <Py_ssize_t>COUNT_WEAK_REFERENCES(self.task) != self.weak_references

@@ -51,4 +51,6 @@ def bigint_array(values: Iterable[int], counts: Sequence[int] = ()) -> str:
 def _join(separator: str, items: Iterable[str], counts: Sequence[int]) -> str:
     if not counts:
         return separator.join(items)
-    return "".join(map(operator.mul, [item + separator for item in items], counts)).removesuffix(separator)
+    return "".join(map(operator.mul, [item + separator for item in items], counts, strict=False)).removesuffix(
+        separator
+    )

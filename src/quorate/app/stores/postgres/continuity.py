@@ -122,7 +122,7 @@ class Continuity:
         """
         writers, self._acknowledged = list(self._acknowledged), {}
         if writers and self._settled_writes == self._unknown_writes:
-            with contextlib.suppress(QuorateError, asyncio.TimeoutError):
+            with contextlib.suppress(QuorateError, TimeoutError):
                 await asyncio.wait_for(
                     self._database.fetch(_DELETE_WRITERS, writers, may_cancel=False), DELETE_WRITERS_SECONDS
                 )

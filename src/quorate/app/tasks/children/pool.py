@@ -49,7 +49,6 @@ from quorate.app.tasks.children.frames import receive_frame, to_frame
 from quorate.app.tasks.children.process_groups import EXIT_POLL_SECONDS, GroupChange, ProcessGroup
 from quorate.app.tasks.children.spawning import read_exit_code, start_process
 from quorate.app.tasks.processes import ProcessDied
-from quorate.app.transport.waiting import wait_for
 from quorate.app.values.exceptions import PreventedInChild
 from quorate.app.values.forwarding import forwarded_result
 from quorate.app.values.tracebacks import ChildTraceback
@@ -270,8 +269,8 @@ class Processes:
                 if task not in self.obstacles and len(self._starts) < self._waiting_count:
                     self._end_idle_children(self.count - len(self._starts) - 1)
                     self._start_in_background()
-                with contextlib.suppress(asyncio.TimeoutError):
-                    await wait_for(self._changed.wait(), deadline - time.monotonic())
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._changed.wait(), deadline - time.monotonic())
         finally:
             self._waiting_count -= 1
         self._idle.remove(suitable[-1])
@@ -355,7 +354,9 @@ class Processes:
         """Start a child, and keep it if it can execute any task. Return the errors of the other tasks."""
         child = _Child(self._imports, self._store_rows)
         try:
-            ready: tuple[dict[str, str], GroupChange | None] = await wait_for(child.exchange(None), START_SECONDS)
+            ready: tuple[dict[str, str], GroupChange | None] = await asyncio.wait_for(
+                child.exchange(None), START_SECONDS
+            )
             errors, change = ready
             self._apply_group_change(child, change)
             if child.group is None:

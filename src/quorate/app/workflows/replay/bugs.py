@@ -24,11 +24,8 @@ from quorate.app.workflows.replay.steps import Fault
 
 __all__ = ["CanceledBug", "describe_bug", "find_waiting_line", "report_unawaited"]
 
-_AWAIT_OPCODES: Final = ("YIELD_FROM", "JUMP_BACKWARD_NO_INTERRUPT", "YIELD_VALUE", "RESUME")
-"""The bytecode instructions at which a traceback shows an exception that was thrown into a coroutine at an await.
-
-These cover Python 3.10 to 3.15.
-"""
+_AWAIT_OPCODES: Final = ("JUMP_BACKWARD_NO_INTERRUPT", "YIELD_VALUE", "RESUME")
+"""The bytecode instructions at which a traceback shows an exception that was thrown into a coroutine at an await."""
 
 _log = logging.getLogger("quorate.app")
 

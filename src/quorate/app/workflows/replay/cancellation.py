@@ -9,25 +9,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gc
 import sys
 from collections.abc import Callable, Collection
-from types import MethodType
 from typing import Any, Final, final
 
 from quorate import errors
 from quorate.app.core._core import Step
 from quorate.app.core.asyncio_internals import (
     awaited_by,
-    callbacks_of,
-    coroutines_of,
     has_pending_cancel,
-    wrap_errors_of,
 )
 from quorate.app.workflows.replay.loop import RunLoop, RunTask, is_cancellation
 
 __all__ = [
-    "Canceled", "Cancellation", "await_despite_cancels", "cancel_at_next_await", "count_cancels",
+    "Canceled", "Cancellation", "await_despite_cancels", "cancel_at_next_await",
     "is_cancel_pending", "repeat_cancel", "shield_from_anyio",
 ]  # fmt: skip
 
@@ -54,8 +49,6 @@ class Cancellation:
         """The futures of the steps that the canceled tasks have begun in their exception handlers."""
         self._clean_up_ended: asyncio.Future[None] | None = None
         loop.watchers.append(self._replace_cancel)
-        if (3, 11) <= sys.version_info < (3, 13):
-            _prepare_task_groups(loop)
         # The child tasks of a TaskGroup are canceled twice: here, and by the group when its parent task resumes. That
         # is harmless. The parent resumes before the children do, so they see both cancels as one.
         for task in list(tasks):
@@ -112,8 +105,7 @@ def repeat_cancel(loop: RunLoop, cancel: Canceled) -> None:
     """Cancel the running task again, so that its next await raises the ``cancel`` that was caught and held back."""
     task = asyncio.current_task(loop)
     assert task is not None, "the code of a run calls this"
-    if sys.version_info >= (3, 11):
-        task.uncancel()  # do not count the same cancel twice
+    task.uncancel()  # do not count the same cancel twice
     Cancellation(loop, str(cancel), [task])
 
 
@@ -145,7 +137,7 @@ def cancel_at_next_await(
 
     The cancel lapses if its sender has taken it back by then, as ``asyncio.timeout`` does at the end of its block. If
     the task has ended, the cancel goes to the canceled tasks that await it, because they have only passed theirs on.
-    ``count`` is what :func:`count_cancels` returned when the cancel arrived.
+    ``count`` is what ``Task.cancelling()`` returned when the cancel arrived.
     """
     task = asyncio.current_task(loop)
     assert task is not None, "the code of a run calls this"
@@ -153,13 +145,12 @@ def cancel_at_next_await(
         return
 
     def repeat() -> None:
-        if count_cancels(task) < count:
+        if task.cancelling() < count:
             return
         waiters = [other for other in loop.tasks if awaited_by(other) is task] if task.done() else [task]
         for waiter in waiters:
-            if count_cancels(waiter) and not (is_exempt(waiter) or is_cancel_pending(waiter)):
-                if sys.version_info >= (3, 11):
-                    waiter.uncancel()  # do not count the same cancel twice
+            if waiter.cancelling() and not (is_exempt(waiter) or is_cancel_pending(waiter)):
+                waiter.uncancel()  # do not count the same cancel twice
                 waiter.cancel(*cancel.args[:1])
 
     loop.call_soon(repeat)
@@ -167,13 +158,6 @@ def cancel_at_next_await(
 
 def _is_from_anyio(cancel: asyncio.CancelledError) -> bool:
     return type(cancel) is asyncio.CancelledError and "cancel scope" in str(cancel)  # AnyIO itself goes by this text
-
-
-def count_cancels(task: Any) -> int:
-    """Return how many cancels of a task were not taken back. Python 3.10 cannot tell that of the main task."""
-    if sys.version_info >= (3, 11):
-        return int(task.cancelling())
-    return task.cancels if isinstance(task, RunTask) else 1
 
 
 def shield_from_anyio() -> contextlib.AbstractContextManager[object]:
@@ -188,26 +172,3 @@ def shield_from_anyio() -> contextlib.AbstractContextManager[object]:
 def is_cancel_pending(task: asyncio.Task[Any] | None) -> bool:
     """Return whether a running task has been canceled, so that its next await will raise CancelledError."""
     return task is not None and bool(has_pending_cancel(task))
-
-
-@final
-class _GroupErrors(list[BaseException]):
-    """A replacement for a ``TaskGroup``'s list of errors, which leaves out :class:`Canceled`."""
-
-    def append(self, error: BaseException) -> None:
-        if not isinstance(error, Canceled):
-            super().append(error)
-
-
-def _prepare_task_groups(loop: RunLoop) -> None:
-    """Make each open ``TaskGroup`` raise :class:`Canceled` itself, and not an exception group that contains it.
-
-    Before Python 3.13, a ``TaskGroup`` wraps a subclass of ``CancelledError`` in an exception group, which
-    ``except q.Canceled`` would not catch. asyncio has no list of open groups, so look for their bound methods: among
-    the done callbacks of each task, and on each coroutine's stack, where ``async with`` keeps ``__aexit__``.
-    """
-    for task in loop.tasks:
-        methods = [callback for callback, _ in callbacks_of(task) or ()]
-        for method in (*methods, *gc.get_referents(*coroutines_of(task))):
-            if type(method) is MethodType and isinstance(group := method.__self__, asyncio.TaskGroup):  # type: ignore[attr-defined, unused-ignore]
-                wrap_errors_of(group, _GroupErrors)

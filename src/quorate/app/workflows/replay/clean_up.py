@@ -16,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
-import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, final
 
@@ -28,7 +27,7 @@ __all__ = ["CleanUp", "cancel_except"]
 CANCEL_ROUNDS_MAX: Final = 100
 """How often one call of ``advance()`` may cancel tasks that refuse to end. After that, the run becomes stuck."""
 _AWAIT_ATTRIBUTES: Final = ("cr_await", "ag_await", "gi_yieldfrom")
-_HANDLED_ERROR_INDEX: Final = -1 if sys.version_info >= (3, 11) else -2
+_HANDLED_ERROR_INDEX: Final = -1
 """Where, in the list ``gc.get_referents(coroutine)``, a suspended coroutine has the exception that it is handling."""
 
 _NO_TIMEOUT_WARNING: Final = (

@@ -15,7 +15,6 @@ from typing import Any, Final, TypeAlias, final
 from quorate.app.core._core import BaseRunLoop, Step
 from quorate.app.core.asyncio_internals import awaited_by
 from quorate.app.values.exceptions import members_of
-from quorate.app.workflows.replay.timeouts import patch_asyncio_timeout
 from quorate.errors import Canceled
 
 __all__ = ["RunLoop", "RunTask", "Watcher", "creator_of", "is_cancellation"]
@@ -68,7 +67,7 @@ class RunTask(asyncio.Task[Any]):
     is_spared = False
     """While this is set, ``cancel()`` does nothing. ``cancel_except()`` uses it to exempt a task from a cancel."""
     cancels = 0
-    """The number of ``cancel()`` calls minus that of ``uncancel()`` calls. Python 3.10 lacks ``Task.cancelling()``."""
+    """The number of ``cancel()`` calls minus that of ``uncancel()`` calls. Unlike ``cancelling()``, it can be set."""
     awaited_at_cancel: asyncio.Future[Any] | None = None
     """The future that the task was awaiting when it was last canceled."""
     wait: Step | None = None
@@ -96,12 +95,10 @@ class RunTask(asyncio.Task[Any]):
         self.awaited_at_cancel = self.awaited
         return super().cancel(msg)
 
-    if sys.version_info >= (3, 11):
-
-        def uncancel(self) -> int:
-            """See ``asyncio.Task``."""
-            self.cancels = max(self.cancels - 1, 0)
-            return super().uncancel()
+    def uncancel(self) -> int:
+        """See ``asyncio.Task``."""
+        self.cancels = max(self.cancels - 1, 0)
+        return super().uncancel()
 
 
 @final
@@ -220,4 +217,3 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
 
 for _name in _IO_METHODS:
     setattr(RunLoop, _name, RunLoop._refuse_io)
-patch_asyncio_timeout(RunLoop)

@@ -10,12 +10,12 @@ import itertools
 import os
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cached_property
 from types import FrameType, FunctionType
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias, final
 
 import msgspec
 
-from quorate._cached import cached_property
 from quorate.app.core._core import StepContext
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.records.runs import FirstAttempt, JournalEntry, RunRecord

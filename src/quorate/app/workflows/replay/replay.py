@@ -20,11 +20,11 @@ import dataclasses
 import inspect
 import sys
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import Any, Final, NoReturn, final
 
 import msgspec
 
-from quorate._cached import cached_property
 from quorate.app.calling.reference import Calls, Reference
 from quorate.app.core._core import BaseReplay, target_of
 from quorate.app.core.records.runs import INPUT, Error, JournalEntry, Kind
@@ -39,7 +39,6 @@ from quorate.app.workflows.replay.cancellation import (
     Cancellation,
     await_despite_cancels,
     cancel_at_next_await,
-    count_cancels,
     is_cancel_pending,
     repeat_cancel,
 )
@@ -748,7 +747,7 @@ class Replay(BaseReplay):
         If it has committed, return the step's result, and let the next await raise the cancel. Otherwise raise the
         cancel now.
         """
-        count = count_cancels(asyncio.current_task(self.loop))
+        count = task.cancelling() if (task := asyncio.current_task(self.loop)) else 0
         if old_rules.leaves_transactions(self._record):
             result = await old_rules.await_until_next_cancel(self.loop, step, cancel)
         else:

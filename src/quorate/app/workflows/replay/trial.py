@@ -15,11 +15,11 @@ import sys
 import traceback
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping
+from functools import cached_property
 from typing import Any, Final, NamedTuple, final
 
 import msgspec
 
-from quorate._cached import cached_property
 from quorate.app.core.records.runs import INPUT, Error, JournalEntry
 from quorate.app.values.exceptions import members_of
 from quorate.app.workflows.journal.kept import find_saved_key, find_unused_outcomes, has_same_arguments
@@ -424,7 +424,7 @@ def _indicates_cancel(errors: list[BaseException]) -> bool:
 
     asyncio also implements a timeout by canceling the task, but a timeout does not count here.
     """
-    is_timeout = any(isinstance(error, asyncio.TimeoutError) for error in errors)
+    is_timeout = any(isinstance(error, TimeoutError) for error in errors)
     return not is_timeout and any(isinstance(error, asyncio.CancelledError) for error in errors)
 
 
