@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def until(condition: Callable[[], T | None], timeout: float = 60.0) -> T:
+def until[T](condition: Callable[[], T | None], timeout: float = 60.0) -> T:
     """Wait until a condition returns a true value, and return that value."""
     deadline = time.monotonic() + timeout
     pause = 0.002

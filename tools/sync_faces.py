@@ -117,6 +117,8 @@ def shared_names(tree: ast.Module) -> list[str]:
     for node in tree.body:
         if isinstance(node, (ast.ClassDef, ast.FunctionDef)):
             names.append(node.name)
+        elif isinstance(node, ast.TypeAlias):
+            names.append(node.name.id)
         elif isinstance(node, (ast.Assign, ast.AnnAssign)):
             targets = node.targets if isinstance(node, ast.Assign) else [node.target]
             names += [target.id for target in targets if isinstance(target, ast.Name)]

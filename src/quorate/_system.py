@@ -24,7 +24,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Final, Literal, Protocol, TypeVar, final
+from typing import Final, Literal, Protocol, final
 
 from quorate._forks import after_fork
 from quorate._system_calls import USES_LINUX, forget_cached, sync_file
@@ -116,10 +116,7 @@ class _HasDescriptor(Protocol):
     def fileno(self) -> int: ...
 
 
-_Source = TypeVar("_Source", bound="int | _HasDescriptor")
-
-
-def wait_readable(sources: Sequence[_Source], seconds: float) -> list[_Source]:
+def wait_readable[Source: int | _HasDescriptor](sources: Sequence[Source], seconds: float) -> list[Source]:
     """Return the sources that have input or have reached their end. Wait for one up to ``seconds`` (at most 24 days).
 
     Unlike ``select.select``, it also accepts descriptors above 1,023.

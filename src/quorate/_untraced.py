@@ -10,12 +10,10 @@ import contextlib
 import functools
 import sys
 from collections.abc import Callable, Coroutine, Iterator
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 __all__ = ["starts_no_trace"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _OPENTELEMETRY: Final = "opentelemetry.instrumentation.utils"
 _SENTRY: Final = "sentry_sdk.traces"
@@ -39,7 +37,7 @@ def _no_new_traces() -> Iterator[None]:
         yield
 
 
-def starts_no_trace(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+def starts_no_trace[**P, T](function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
     """Run a coroutine function without starting a trace. Without a tracer, this adds no frame to its awaits."""
 
     async def run_untraced(*arguments: P.args, **options: P.kwargs) -> T:

@@ -15,9 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 HERE = Path(__file__).resolve().parent
 TREE = HERE.parents[1]
@@ -30,7 +28,7 @@ class CommandFailed(AssertionError):
     pass
 
 
-def until(condition: Callable[[], T | None], what: str) -> T:
+def until[T](condition: Callable[[], T | None], what: str) -> T:
     """Return the first true result of a condition, whose commands may fail until then."""
     deadline = time.monotonic() + PATIENCE
     while True:

@@ -11,12 +11,10 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from quorate._system import die_with_parent
 from quorate.testing.processes import reserve_port
-
-T = TypeVar("T")
 
 BENCH = Path(__file__).parents[2]
 PATIENCE = 120.0
@@ -88,7 +86,7 @@ def python(*arguments: str, **environment: str) -> contextlib.AbstractContextMan
     return process(sys.executable, "-m", *arguments, **environment)
 
 
-async def when_ready(request: Callable[[], Awaitable[T]]) -> T:
+async def when_ready[T](request: Callable[[], Awaitable[T]]) -> T:
     """Repeat a request until a server that is starting answers it."""
     deadline = time.monotonic() + PATIENCE
     while time.monotonic() < deadline:

@@ -22,7 +22,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from common.floor import Floor
 from common.output import current_commit, machine
@@ -43,14 +43,12 @@ FLOOR_WINDOWS = {"put": 1, "put-64": 64, "put-1024": 1024}
 DELAYED_ROWS = ("put", "put-64", "lock", "lock-background", "contend-8")
 """The default rows with --round-trip. They fit into one table."""
 
-Named = TypeVar("Named", Peer, Row)
-
 
 def log(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def select(names: Sequence[str], choices: Sequence[Named], noun: str) -> list[Named]:
+def select[Named: (Peer, Row)](names: Sequence[str], choices: Sequence[Named], noun: str) -> list[Named]:
     """Return the choices with these names, or all of them if there are no names."""
     known = [choice.name for choice in choices]
     for name in names:

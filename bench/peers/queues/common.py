@@ -9,11 +9,9 @@ import importlib
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from quorate._system import die_with_parent
-
-T = TypeVar("T")
 
 SENDERS = 32
 RETENTION_SECONDS = 2.0
@@ -80,7 +78,7 @@ def fork(processes: int) -> int:
     return 0
 
 
-def run(main: Coroutine[Any, Any, T]) -> T:
+def run[T](main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on uvloop if that is installed, as Quorate's workers do."""
     runner = asyncio.run
     with contextlib.suppress(ImportError):

@@ -10,7 +10,7 @@ import builtins
 import functools
 from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, final, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, final, overload
 
 from quorate._fork_delay import lazy_import
 from quorate.api import op
@@ -51,7 +51,6 @@ if TYPE_CHECKING:  # each is imported by the method that makes it: few programs 
 
 __all__ = ["Client", "Transaction"]
 
-T = TypeVar("T")
 Consistency = Literal["linearizable", "local"]
 
 _MUTEX: Final = PermitKind.MUTEX
@@ -316,7 +315,7 @@ class Client:
             self._core.put_many(pairs, timeout, if_fence, session and session._client_session)
         )
 
-    def submit(
+    def submit[T](
         self,
         operation: op.Operation[T],
         *,
@@ -425,7 +424,7 @@ class Client:
     def mapping(self, prefix: Key, *, timeout: float | None = None) -> Opening[AsyncLiveMapping[dict[str, Any]]]: ...
 
     @overload
-    def mapping(
+    def mapping[T](
         self, prefix: Key, *, type: builtins.type[T], timeout: float | None = None
     ) -> Opening[AsyncLiveMapping[T]]: ...
 
@@ -442,7 +441,7 @@ class Client:
         return await AsyncLiveMapping.open(self._core, self._runner, prefix, type, timeout)
 
     @opening
-    async def replicated(
+    async def replicated[T](
         self,
         name: Key,
         cls: Callable[[], T],

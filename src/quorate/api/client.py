@@ -6,7 +6,7 @@ import builtins
 import functools
 from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, final, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, final, overload
 
 from quorate._fork_delay import lazy_import
 from quorate.api import op
@@ -46,7 +46,6 @@ if TYPE_CHECKING:  # each is imported by the method that makes it: few programs 
 
 __all__ = ["Client", "Transaction"]
 
-T = TypeVar("T")
 Consistency = Literal["linearizable", "local"]
 
 _MUTEX: Final = PermitKind.MUTEX
@@ -298,7 +297,7 @@ class Client:
         """
         return self._runner.run(self._core.put_many(pairs, timeout, if_fence, session and session._client_session))
 
-    def submit(
+    def submit[T](
         self,
         operation: op.Operation[T],
         *,
@@ -397,7 +396,7 @@ class Client:
     def mapping(self, prefix: Key, *, timeout: float | None = None) -> LiveMapping[dict[str, Any]]: ...
 
     @overload
-    def mapping(self, prefix: Key, *, type: builtins.type[T], timeout: float | None = None) -> LiveMapping[T]: ...
+    def mapping[T](self, prefix: Key, *, type: builtins.type[T], timeout: float | None = None) -> LiveMapping[T]: ...
 
     def mapping(self, prefix: Key, *, type: Any = None, timeout: float | None = None) -> LiveMapping[Any]:
         """Return a live copy of the settings below a prefix: see :class:`LiveMapping`.
@@ -410,7 +409,7 @@ class Client:
 
         return LiveMapping.open(self._core, self._runner, prefix, type, timeout)
 
-    def replicated(
+    def replicated[T](
         self,
         name: Key,
         cls: Callable[[], T],

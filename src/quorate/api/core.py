@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from quorate._switches import check_switch
 from quorate.api import limits
@@ -47,7 +47,6 @@ from quorate.store.views import Expiry, Result, ResultFlag
 
 __all__ = ["TIMEOUT", "Committed", "Core", "Found", "TransactionParts"]
 
-T = TypeVar("T")
 
 TIMEOUT: Final = 5.0
 """Seconds that a call waits by default."""
@@ -215,7 +214,7 @@ class Core:
         command = commands.compare_and_set(key_of(key, self.prefix), value_of(value), expected, fence=fence)
         return self._send(command, None, self.seconds(timeout))
 
-    def write(
+    def write[T](
         self,
         operation: Operation[T],
         timeout: float | None,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, Generic, TypeVar, final
+from typing import TYPE_CHECKING, Final, final
 
 from quorate._switches import check_switch
 from quorate.api.aio_client import Client as AsyncClient
@@ -25,11 +25,9 @@ if TYPE_CHECKING:
 
 __all__ = ["AsyncDistributedLock"]
 
-L = TypeVar("L", "Lock", AsyncLock)
-
 
 @final
-class HeldLocks(Generic[L]):
+class HeldLocks[L: (Lock, AsyncLock)]:
     """The locks that one :class:`DistributedLock` holds, by name and owner."""
 
     def __init__(self) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar, final
+from typing import Any, final
 
 from quorate._switches import check_switch
 from quorate.client.keys import Key, Value, key_of, range_of, ttl_ms_of, value_of
@@ -40,7 +40,6 @@ __all__ = [
     "version",
 ]
 
-T = TypeVar("T")
 _INT64 = 1 << 63
 _DECIMAL = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 
@@ -59,7 +58,7 @@ class Swap:
         return self.done
 
 
-class Operation(Generic[T]):
+class Operation[T]:
     """One operation, made by a function of this module. ``T`` is the type of its result.
 
     >>> put("rate", b"100"), increment("hits", 2)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, TypeVar, final
+from typing import Final, final
 
 from quorate.backends.command import Operation, decode
 from quorate.backends.reply import Reply
@@ -21,7 +21,6 @@ from quorate.store.commands import has_ttl
 
 __all__ = ["WatchStarts"]
 
-T = TypeVar("T")
 
 _NO_END: Final = b"\xff" * (KEY_BYTES_MAX + 1)
 """Sorts after every key. It stands for the empty end of a range."""
@@ -73,7 +72,7 @@ class WatchStarts:
         self.is_holding = bool(self._pending) or self._last_write is not None
         wait.set(None)
 
-    def write(self, commands: Sequence[bytes], send: Callable[[float], Flow[T]], timeout: float) -> Flow[T]:
+    def write[T](self, commands: Sequence[bytes], send: Callable[[float], Flow[T]], timeout: float) -> Flow[T]:
         """Run ``send(seconds left)`` after the starts of all watches between the lowest and the highest written key.
 
         It also stays behind the writes that wait already.

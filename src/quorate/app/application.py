@@ -10,7 +10,7 @@ import re
 import socket
 from collections.abc import Callable, Coroutine, Sequence
 from datetime import timedelta, tzinfo
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, ParamSpec, TypeVar, final, overload
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, final, overload
 
 from quorate._switches import check_switch, refuse_boolean
 from quorate.app.calling.detached import DetachedCaller
@@ -77,14 +77,6 @@ if TYPE_CHECKING:
 
 __all__ = ["App"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
-C = TypeVar("C", bound=type[Component[Any]])
-W = TypeVar("W", bound=type[Workflow[Any, Any]])
-E = TypeVar("E", bound=type[Exception])
-M = TypeVar("M", bound=Middleware)
-H = TypeVar("H", bound=ThreadMiddleware)
-F = TypeVar("F", bound=Callable[..., Any])
 
 _WORKFLOW_OPTIONS: Final = {"retention", "failed_retention", "min_retention", "slots", "where"}
 _STEP_OPTIONS: Final = frozenset(inspect.signature(step).parameters)
@@ -174,9 +166,9 @@ class App:
         definition.cls.__quorate__ = definition
 
     @overload
-    def sharded(self, cls: C, /) -> C: ...
+    def sharded[C: type[Component[Any]]](self, cls: C, /) -> C: ...
     @overload
-    def sharded(
+    def sharded[C: type[Component[Any]]](
         self,
         *,
         name: str | None = None,
@@ -226,7 +218,7 @@ class App:
         refuse_boolean("max_active", max_active)
         refuse_boolean("expire", expire)
 
-        def decorate(cls: C) -> C:
+        def decorate[C: type[Component[Any]]](cls: C) -> C:
             self._define(
                 Definition(
                     self._declarer, cls, Declaration("sharded", slots), name=name, passivate=passivate, state=state,
@@ -238,9 +230,9 @@ class App:
         return decorate if cls is None else decorate(cls)
 
     @overload
-    def singleton(self, cls: C, /) -> C: ...
+    def singleton[C: type[Component[Any]]](self, cls: C, /) -> C: ...
     @overload
-    def singleton(self, *, name: str | None = None) -> Callable[[C], C]: ...
+    def singleton[C: type[Component[Any]]](self, *, name: str | None = None) -> Callable[[C], C]: ...
     def singleton(self, cls: Any = None, *, name: str | None = None) -> Any:
         """Declare a component with one activation in the whole app. Callers reach it with ``Billing.at()``.
 
@@ -256,9 +248,11 @@ class App:
         return cls
 
     @overload
-    def daemon(self, cls: C, /) -> C: ...
+    def daemon[C: type[Component[Any]]](self, cls: C, /) -> C: ...
     @overload
-    def daemon(self, *, per: Literal["node", "worker"] = "node", name: str | None = None) -> Callable[[C], C]: ...
+    def daemon[C: type[Component[Any]]](
+        self, *, per: Literal["node", "worker"] = "node", name: str | None = None
+    ) -> Callable[[C], C]: ...
     def daemon(self, cls: Any = None, *, per: Literal["node", "worker"] = "node", name: str | None = None) -> Any:
         """Declare a component with one activation on each node, or in each worker.
 
@@ -272,16 +266,16 @@ class App:
         if per not in ("node", "worker"):
             raise ConfigError(f"invalid per={per!r}: expected 'node' or 'worker'")
 
-        def decorate(cls: C) -> C:
+        def decorate[C: type[Component[Any]]](cls: C) -> C:
             self._define(Definition(self._declarer, cls, Declaration(f"daemon per {per}"), name=name))
             return cls
 
         return decorate if cls is None else decorate(cls)
 
     @overload
-    def workflow(self, cls: W, /) -> W: ...
+    def workflow[W: type[Workflow[Any, Any]]](self, cls: W, /) -> W: ...
     @overload
-    def workflow(
+    def workflow[W: type[Workflow[Any, Any]]](
         self, *, name: str | None = None, retention: Duration = ..., slots: int = 64, where: Sequence[str] = (),
         limit: Limit | None = None, failed_retention: Duration | None = None, min_retention: Duration | None = None,
     ) -> Callable[[W], W]: ...  # fmt: skip
@@ -310,7 +304,7 @@ class App:
         Raises InvalidArgument for an invalid duration, and ConfigError for another mistake or a name that is taken.
         """
 
-        def decorate(cls: W) -> W:
+        def decorate[W: type[Workflow[Any, Any]]](cls: W) -> W:
             retentions = parse_retentions(retention, failed_retention, min_retention)
             self._define(define_workflow(self._declarer, cls, name, retentions, slots, check_labels(where), limit))
             return cls
@@ -318,9 +312,9 @@ class App:
         return decorate if cls is None else decorate(cls)
 
     @overload
-    def task(self, function: Callable[P, Coroutine[Any, Any, T]], /) -> AsyncTask[P, T]: ...  # type: ignore[overload-overlap]
+    def task[**P, T](self, function: Callable[P, Coroutine[Any, Any, T]], /) -> AsyncTask[P, T]: ...  # type: ignore[overload-overlap]
     @overload
-    def task(self, function: Callable[P, T], /) -> PlainTask[P, T]: ...
+    def task[**P, T](self, function: Callable[P, T], /) -> PlainTask[P, T]: ...
     @overload
     def task(self, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
     @overload
@@ -466,9 +460,9 @@ class App:
         return database
 
     @overload
-    def error(self, cls: E, /) -> E: ...
+    def error[E: type[Exception]](self, cls: E, /) -> E: ...
     @overload
-    def error(self, /, *, status: int | None = None) -> Callable[[E], E]: ...
+    def error[E: type[Exception]](self, /, *, status: int | None = None) -> Callable[[E], E]: ...
     def error(self, cls: Any = None, /, *, status: int | None = None) -> Any:
         """Declare an exception that callers receive with its own class and attributes. Workers do not log it.
 
@@ -482,7 +476,7 @@ class App:
         self.extensions.exceptions.declare(cls, status)
         return cls
 
-    def codec(self, type: type[T], *, encode: Callable[[T], Any], decode: Callable[[Any], T]) -> None:
+    def codec[T](self, type: type[T], *, encode: Callable[[T], Any], decode: Callable[[Any], T]) -> None:
         """Declare how a class becomes plain data and back: ``app.codec(Fraction, encode=str, decode=Fraction)``.
 
         * ``type``: the class.
@@ -493,14 +487,14 @@ class App:
         """
         self.extensions.codec.register(type, encode, decode)
 
-    def settings(self, type: type[T]) -> type[T]:
+    def settings[T](self, type: type[T]) -> type[T]:
         """Return ``type`` with the codecs of this app, so that the fields of live settings may use them.
 
         Write ``client.mapping(type=app.settings(Limits))``.
         """
         return Annotated[type, self.extensions.codec]  # type: ignore[return-value]
 
-    def lifespan(self, function: F, /) -> F:
+    def lifespan[F: Callable[..., Any]](self, function: F, /) -> F:
         """Declare a generator that opens the resources of each worker, yields them, and closes them afterwards.
 
         ``function`` yields a dict by name or a list, as for ``provide=``. It starts before the worker joins, and ends
@@ -511,7 +505,7 @@ class App:
         self.lifespans.append(Lifespan(function))
         return function
 
-    def middleware(self, function: M, /) -> M:
+    def middleware[M: Middleware](self, function: M, /) -> M:
         """Declare ``async def function(call, proceed)``, which runs around calls, messages, reminders and jobs.
 
         ``function`` receives a :class:`CallInfo`. It returns ``await proceed()``, or raises to refuse the call. The
@@ -526,7 +520,7 @@ class App:
         self.extensions.middleware.append(function)
         return function
 
-    def thread_middleware(self, function: H, /) -> H:
+    def thread_middleware[H: ThreadMiddleware](self, function: H, /) -> H:
         """Declare ``def function(call, proceed)``, which runs in the thread of each plain method, step, job and task.
 
         ``function`` receives a :class:`CallInfo`, and returns ``proceed()``. It is the place to check and close the
@@ -544,7 +538,7 @@ class App:
         self.extensions.add_thread_middleware(function)
         return function
 
-    def on(
+    def on[**P](
         self, topic: str
     ) -> Callable[[Callable[P, Coroutine[Any, Any, None]]], Callable[P, Coroutine[Any, Any, None]]]:
         """Declare a function that every worker calls with each value that is broadcast on a topic.
@@ -562,7 +556,7 @@ class App:
 
         return decorate
 
-    def every(
+    def every[F: Callable[..., Any]](
         self,
         seconds: Duration,
         *,
@@ -581,7 +575,7 @@ class App:
         """
         return self._job(name, IntervalRule(seconds), create_policy(missed, overlap, retry, jitter))
 
-    def cron(
+    def cron[F: Callable[..., Any]](
         self,
         expression: str,
         *,
@@ -608,7 +602,7 @@ class App:
         """
         return self._job(name, CronRule(expression, tz), create_policy(missed, overlap, retry, jitter))
 
-    def _job(self, name: str, schedule: Schedule, policy: JobPolicy) -> Callable[[F], F]:
+    def _job[F: Callable[..., Any]](self, name: str, schedule: Schedule, policy: JobPolicy) -> Callable[[F], F]:
         def decorate(function: F) -> F:
             job = create_job(name or function.__name__, function, schedule, policy)
             if job.name in self.jobs:
@@ -802,7 +796,7 @@ class App:
         """
         return await self.running.broadcast(topic, value)
 
-    def keys(self, component: type[Component[T]], *, prefix: str | bytes = "") -> Listing[T]:
+    def keys[T](self, component: type[Component[T]], *, prefix: str | bytes = "") -> Listing[T]:
         """Return the keys that have a value or map items, in byte order: ``async for key in app.keys(Order)``.
 
         * ``component``: the class whose keys are listed. No key is activated.

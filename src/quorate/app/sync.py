@@ -11,7 +11,7 @@ import dataclasses
 import os
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 from quorate.app.calling.reference import Reference
 from quorate.app.core.django_tests import refuse_real_url
@@ -23,7 +23,6 @@ from quorate.errors import ConfigError, ConnectionLost, Unreachable
 
 __all__ = ["SyncRunning"]
 
-T = TypeVar("T")
 
 UNWIND_SECONDS: Final = 5.0
 """How long closing waits for cancelled code, which may ignore its cancellation."""
@@ -61,7 +60,7 @@ class SyncRunning:
                     previous.close()
         return self
 
-    def call(self, call: Coroutine[Any, Any, T]) -> T:
+    def call[T](self, call: Coroutine[Any, Any, T]) -> T:
         """Execute a call of a component and return its result: ``running.call(Cart.at("anna").add(item))``.
 
         ``call`` is what a coroutine would await. Raises the errors of that call, ConfigError if the app is not
@@ -74,7 +73,7 @@ class SyncRunning:
             raise
         return connection.run(call)
 
-    def iterate(self, values: AsyncIterator[T]) -> Iterator[T]:
+    def iterate[T](self, values: AsyncIterator[T]) -> Iterator[T]:
         """Yield the items of a search or a stream: ``for key, order in running.iterate(Order.open.find("anna"))``.
 
         ``values`` is what a coroutine would read with ``async for``. The errors are those of :meth:`call`.
@@ -136,7 +135,7 @@ class _Connection:
             self._stop()
             raise
 
-    def run(self, call: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, call: Coroutine[Any, Any, T]) -> T:
         with self._submitting:
             if self._is_stopping:
                 call.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from typing import TypeVar, final
+from typing import final
 
 from quorate.backends.link import Link
 from quorate.client.backend import ClientSession, State
@@ -13,10 +13,8 @@ from quorate.errors import QuorateError
 
 __all__ = ["Listeners"]
 
-T = TypeVar("T")
 
-
-def _subscribe(callbacks: list[T], callback: T) -> Callable[[], None]:
+def _subscribe[T](callbacks: list[T], callback: T) -> Callable[[], None]:
     """Add a callback to a list, and return a function that removes it."""
     callbacks.append(callback)
 

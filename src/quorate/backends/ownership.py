@@ -11,7 +11,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from typing import AnyStr, Final, Generic, NamedTuple, final
+from typing import Final, NamedTuple, final
 
 from quorate.client.flow import Flow
 from quorate.errors import LimitExceeded
@@ -39,7 +39,7 @@ class SessionBound(NamedTuple):
 
 
 @final
-class OwnedKeys(Generic[AnyStr]):
+class OwnedKeys[Key: (str, bytes)]:
     """The keys that a session possibly owns, by their names in the service. Only the running commit uses this object.
 
     A key counts from before its write is sent, so a lost answer cannot hide it. The total is too high after a failed
@@ -50,12 +50,12 @@ class OwnedKeys(Generic[AnyStr]):
 
     def __init__(self, bound: SessionBound) -> None:
         self._bound = bound
-        self._sizes: dict[AnyStr, int] = {}
+        self._sizes: dict[Key, int] = {}
         self._total = 0
         self._listed_revision = 0  # the total is exact while the service has this revision
         self._futile_at = deque([-math.inf] * FUTILE_LISTINGS, FUTILE_LISTINGS)
 
-    def try_add(self, sizes: Mapping[AnyStr, int]) -> bool:
+    def try_add(self, sizes: Mapping[Key, int]) -> bool:
         """Add keys that are about to be written, if they certainly fit. Return whether they were added."""
         total = self._total + sum(size for name, size in sizes.items() if name not in self._sizes)
         if total > self._bound.limit:
@@ -65,7 +65,7 @@ class OwnedKeys(Generic[AnyStr]):
         return True
 
     def recount_and_add(
-        self, sizes: Mapping[AnyStr, int], revision: int, list_owned: Callable[[], Flow[Iterable[AnyStr]]]
+        self, sizes: Mapping[Key, int], revision: int, list_owned: Callable[[], Flow[Iterable[Key]]]
     ) -> Flow[None]:
         """Recount the owned keys, and add those that :meth:`try_add` has refused, or raise LimitExceeded.
 
@@ -85,7 +85,7 @@ class OwnedKeys(Generic[AnyStr]):
         error._is_about_size = False
         raise error
 
-    def remove(self, names: Iterable[AnyStr]) -> None:
+    def remove(self, names: Iterable[Key]) -> None:
         """Stop counting keys that the session certainly does not own."""
         for name in names:
             self._total -= self._sizes.pop(name, 0)

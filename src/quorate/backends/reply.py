@@ -15,7 +15,7 @@ import logging
 import math
 import time
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from quorate.client.flow import Flow, Pause, Step
 from quorate.client.reporting.exits import hide_locals_in_record
@@ -24,7 +24,6 @@ from quorate.errors import RequestTimeout
 
 __all__ = ["Reply", "carry", "failed", "no_pause", "settled"]
 
-T = TypeVar("T")
 
 SIGNAL_SECONDS: Final = 0.2
 """The longest single wait on a Python lock. Such a wait misses a signal that reaches another thread, or arrives just
@@ -34,7 +33,7 @@ _log = logging.getLogger("quorate.backends")
 _log.addFilter(hide_locals_in_record)  # for all modules that use this logger
 
 
-class Reply(Generic[T]):
+class Reply[T]:
     """The answer to a request. The first value or error wins.
 
     After ``timeout`` seconds, waiting callers settle it by :meth:`expire`.
@@ -155,7 +154,7 @@ def _copy_of(error: BaseException) -> BaseException:
     return duplicate
 
 
-def settled(value: T) -> Reply[T]:
+def settled[T](value: T) -> Reply[T]:
     """Return a reply with a value."""
     reply: Reply[T] = Reply()
     reply.set(value)
@@ -174,7 +173,7 @@ def no_pause(seconds: float, call: Callable[[], Any]) -> None:
     raise AssertionError("these flows never pause")
 
 
-def carry(flow: Flow[T], at: Callable[[float, Callable[[], Any]], Any], reply: Reply[T] | None = None) -> Reply[T]:
+def carry[T](flow: Flow[T], at: Callable[[float, Callable[[], Any]], Any], reply: Reply[T] | None = None) -> Reply[T]:
     """Run a flow by callbacks. Each step runs in the thread that answers the previous step.
 
     ``at(monotonic time, call)`` starts a timer for the pauses of the flow.

@@ -6,7 +6,7 @@ import contextlib
 import time
 import weakref
 from collections.abc import Callable
-from typing import Final, TypeVar, final
+from typing import Final, final
 
 from quorate.backends.client_session import ServiceSession
 from quorate.backends.layout import Layout
@@ -32,7 +32,6 @@ from quorate.store.views import Acquisition
 
 __all__ = ["Sessions"]
 
-T = TypeVar("T")
 
 TTL_SECONDS: Final = 10.0
 """The time to live of the session for plain reads and writes."""
@@ -167,7 +166,7 @@ class Sessions:
         had_other_ttl = isinstance(refusal, LimitExceeded) and shared.ttl != self.default_ttl
         return None if had_other_ttl or isinstance(refusal, SessionLost) else refusal
 
-    def read(self, request: Callable[[Session], Reply[T]], timeout: float) -> Flow[T]:
+    def read[T](self, request: Callable[[Session], Reply[T]], timeout: float) -> Flow[T]:
         """Send a read request. Repeat it if it fails, in a new session if necessary, because reads have no effect."""
         deadline = time.monotonic() + timeout
         while True:

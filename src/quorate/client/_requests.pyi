@@ -1,14 +1,12 @@
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, Protocol, TypeVar, disjoint_base, final
+from typing import Any, Protocol, disjoint_base, final
 
 from quorate.client import backend
 from quorate.client.flow import Flow, Step
 from quorate.engine._engine import ClientSession, Completions
 from quorate.store import KeyValue
 from quorate.store.views import Result
-
-_T = TypeVar("_T")
 
 class _Writable(Protocol):
     def direct_session(self, command: bytes) -> ClientSession | None: ...
@@ -42,5 +40,5 @@ class BaseRunner:
     _answers: LoopAnswers | None
     def is_turn_over(self, rows: int) -> bool: ...
     def launch(self, flow: Flow[None]) -> None: ...
-    def run(self, flow: Flow[_T], step: Step | None = None) -> Coroutine[Any, Any, _T]: ...
+    def run[T](self, flow: Flow[T], step: Step | None = None) -> Coroutine[Any, Any, T]: ...
     def write(self, backend: _Writable, command: bytes, timeout: float) -> Coroutine[Any, Any, int]: ...

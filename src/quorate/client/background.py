@@ -18,7 +18,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 from quorate._inherited import DaemonThread, rest_if_forked
 from quorate.client import flow
@@ -29,7 +29,6 @@ from quorate.errors import NodeFailed, NotHappened, QuorateError, Rejected
 
 __all__ = ["BackgroundLoop", "BackgroundTask", "EventDispatcher", "dispatcher_of", "run_callback"]
 
-T = TypeVar("T")
 
 LEAVE_SECONDS: Final = 5.0
 """How long closing a client waits for running flows."""

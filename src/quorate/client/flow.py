@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
-from typing import Any, Generic, Protocol, TypeAlias, TypeVar, final
+from typing import Any, Protocol, TypeAlias, TypeVar, final
 
 from quorate._forks import after_fork
 from quorate._switches import refuse_boolean
@@ -84,7 +84,7 @@ def _count_fork() -> None:
 after_fork(_count_fork)
 
 
-def run(flow: Flow[T], take_step: Callable[[Step], Any] | None = None) -> T:
+def run[T](flow: Flow[T], take_step: Callable[[Step], Any] | None = None) -> T:
     """Run a flow in this thread, and return its result. Ctrl-C interrupts every wait.
 
     ``take_step`` replaces the plain wait for each step. What it raises is raised in the flow.
@@ -129,7 +129,7 @@ def wait_for(answer: Answer, timeout: float | None) -> Any:
     return answer.wait(timeout) if wait_in_greenlet is None else wait_in_greenlet(answer, timeout)
 
 
-def done(value: T) -> Flow[T]:
+def done[T](value: T) -> Flow[T]:
     """Return a flow that returns this value at once."""
     return value
     yield
@@ -162,7 +162,7 @@ def check_callback(callback: object) -> None:
         raise InvalidArgument(f"invalid callback {callback!r}: expected a plain function that takes the future")
 
 
-def call_logging_errors(callback: Callable[[T], object], future: T) -> None:
+def call_logging_errors[T](callback: Callable[[T], object], future: T) -> None:
     """Call the callback of a future that is done."""
     try:
         callback(future)
@@ -171,7 +171,7 @@ def call_logging_errors(callback: Callable[[T], object], future: T) -> None:
 
 
 @final
-class Future(Generic[T]):
+class Future[T]:
     """The result of an operation that was sent with ``submit``. Any thread may call :meth:`result`.
 
     A signal handler may call it too while its thread waits for the same result.

@@ -15,7 +15,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from quorate._fork_delay import lazy_import
 from quorate.client import full_leases
@@ -49,7 +49,6 @@ from quorate.store.views import Acquisition, Expiry, Limit, Permit, Result, Resu
 
 __all__ = ["NativeBackend", "own_label"]
 
-T = TypeVar("T")
 
 RETRY_SECONDS: Final = 0.01
 """The pause before a request is sent again, in which a new leader may be elected."""
@@ -230,7 +229,7 @@ class NativeBackend(BaseBackend):
         """Send a request that changes nothing."""
         return self._request(lambda engine, seconds: engine.ask(kind, body, seconds), timeout, idempotent=True)
 
-    def _read(self, kind: Kind, body: bytes, decode: Callable[[bytes], T], timeout: float) -> Flow[T]:
+    def _read[T](self, kind: Kind, body: bytes, decode: Callable[[bytes], T], timeout: float) -> Flow[T]:
         _, result = yield from self._ask(kind, body, timeout)
         try:
             return decode(result or b"")

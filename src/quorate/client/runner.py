@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import weakref
 from collections.abc import Callable
-from typing import Any, Protocol, TypeVar, final
+from typing import Any, Protocol, final
 
 from quorate.client._requests import BaseRunner, LoopAnswers
 from quorate.client.flow import Flow
@@ -20,8 +20,6 @@ from quorate.errors import ConfigError, ConnectionLost, QuorateError, SessionLos
 from quorate.store.views import Result
 
 __all__ = ["AsyncRunner", "in_thread"]
-
-T = TypeVar("T")
 
 
 class Writable(Protocol):
@@ -61,7 +59,7 @@ class AsyncRunner(BaseRunner):
         self._finalizer = weakref.finalize(self, _dropped, loop, answers.completions)
         self._finalizer.atexit = False
 
-    def start(self, flow: Flow[T]) -> asyncio.Future[T]:
+    def start[T](self, flow: Flow[T]) -> asyncio.Future[T]:
         """Send the first request of a flow at once, and return a future for the result."""
         loop = asyncio.get_running_loop()
         try:
@@ -95,7 +93,7 @@ class AsyncRunner(BaseRunner):
                     future.set_exception(ConnectionLost("the client was closed before the answer arrived"))
 
 
-async def in_thread(function: Callable[[], T]) -> T:
+async def in_thread[T](function: Callable[[], T]) -> T:
     """Call a blocking function in another thread, and return its result."""
     loop = asyncio.get_running_loop()
 

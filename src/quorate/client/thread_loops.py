@@ -11,14 +11,14 @@ import asyncio
 import os
 import selectors
 import sys
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, final
 
 from quorate._inherited import occupy_standard_descriptors
 from quorate.client.greenlets import is_patched
 
 __all__ = ["new_event_loop", "run_forever"]
 
-_Running: TypeAlias = tuple[asyncio.AbstractEventLoop | None, "asyncio.Task[Any] | None"]
+type _Running = tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None]
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:

@@ -8,7 +8,7 @@ import logging
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
-from typing import Final, TypeAlias, final
+from typing import Final, final
 
 from quorate._durations import format_duration
 from quorate.aio import Client
@@ -24,7 +24,7 @@ from quorate.store.views import Limit
 
 __all__ = ["Monitor", "Survey"]
 
-Survey: TypeAlias = Callable[[], list[Document]]
+type Survey = Callable[[], list[Document]]
 """Asks each member for its status, as ``quorate status --json`` does. It blocks."""
 
 SAMPLE_SECONDS: Final = 2.0

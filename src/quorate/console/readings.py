@@ -6,17 +6,15 @@ import asyncio
 import math
 import time
 from collections.abc import Awaitable, Callable, Hashable
-from typing import Final, Generic, TypeVar, final
+from typing import Final, final
 
 from quorate.errors import QuorateError
 
 __all__ = ["Reading", "Readings"]
 
-T = TypeVar("T")
-
 
 @final
-class Reading(Generic[T]):
+class Reading[T]:
     """The latest outcome of a read, which is a ``value`` or an ``error``, and the next read if one is under way."""
 
     def __init__(self) -> None:
@@ -71,7 +69,7 @@ class Reading(Generic[T]):
 
 
 @final
-class Readings(Generic[T]):
+class Readings[T]:
     """The readings that were used last. Every read has a time limit, so a forgotten one ends by itself."""
 
     def __init__(self, size: int) -> None:

@@ -10,7 +10,7 @@ import secrets
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 import jinja2
 import uvicorn
@@ -41,7 +41,6 @@ from quorate.errors import AccessDenied, InvalidArgument, NoQuorum, QuorateError
 
 __all__ = ["open_server"]
 
-T = TypeVar("T")
 
 PAGES: Final = ("app", "tasks", "runs", "component", "limits", "jobs", "slots", "coordination")
 REMEMBERED_MAX: Final = 32
@@ -234,7 +233,7 @@ def _printable(value: str) -> str:
     return "\n".join(text(line.encode(errors="backslashreplace")) for line in value.split("\n"))
 
 
-def _remember(recent: dict[str, T], id: str, value: T) -> None:
+def _remember[T](recent: dict[str, T], id: str, value: T) -> None:
     recent.pop(id, None)
     recent[id] = value
     if len(recent) > REMEMBERED_MAX:

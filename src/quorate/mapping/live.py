@@ -8,7 +8,7 @@ import time
 import weakref
 from collections.abc import Callable
 from types import TracebackType
-from typing import Any, Final, Generic, NoReturn, TypeVar, final
+from typing import Any, Final, NoReturn, final
 
 from quorate.client.flow import Flow
 from quorate.mapping.wakeup import Wakeup
@@ -17,14 +17,13 @@ from quorate.recipes.endless import wait_limit
 
 __all__ = ["AsyncUpdates", "Live"]
 
-T = TypeVar("T")
 
 WAIT_SECONDS: Final = 3600.0
 _NOTHING: Final[Any] = object()
 
 
 @final
-class Live(Generic[T]):
+class Live[T]:
     """A value that is replaced as a whole."""
 
     __slots__ = ("closed", "listeners", "revision", "value")
@@ -68,7 +67,7 @@ class Live(Generic[T]):
         return remove
 
 
-class _Updates(Generic[T]):
+class _Updates[T]:
     """The logic of the iterators for threads and for asyncio."""
 
     def __init__(self, live: Live[T], owner: object) -> None:
@@ -107,7 +106,7 @@ class _Updates(Generic[T]):
 
 
 @final
-class AsyncUpdates(_Updates[T]):
+class AsyncUpdates[T](_Updates[T]):
     """An iterator over a value that changes: the current value, and then each new one.
 
     If the value changes several times between two calls, only the latest is returned. Only one task at a time may

@@ -7,7 +7,7 @@ import logging
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from types import TracebackType
-from typing import Any, Generic, TypeVar, final
+from typing import Any, final
 
 from quorate.client.keys import Key
 from quorate.errors import ConfigError, InvalidArgument
@@ -22,7 +22,6 @@ from quorate.recipes.ordered_calls import Backlog, merge_changes
 
 __all__ = ["AsyncLiveMapping"]
 
-T = TypeVar("T")
 
 _log = logging.getLogger("quorate.mapping")
 
@@ -40,7 +39,7 @@ def prefix_of(prefix: Key) -> str:
     return f"{prefix}/" if prefix[-1:].isalnum() else prefix
 
 
-class _Settings(Generic[T]):
+class _Settings[T]:
     """Keeps the value of a mapping in sync with the cluster. A :class:`~quorate.mapping.follower.Subscriber`."""
 
     def __init__(self, context: RecipeContext, prefix: Key, type: Any, spawner: Spawner) -> None:
@@ -72,7 +71,7 @@ class _Settings(Generic[T]):
         self.live.listeners.clear()  # they keep the mapping alive
 
 
-class LiveMappingView(Mapping[str, Any], Generic[T]):
+class LiveMappingView[T](Mapping[str, Any]):
     """The properties of a mapping, the same for threads and for asyncio."""
 
     __slots__ = {  # noqa: RUF023
@@ -156,7 +155,7 @@ class LiveMappingView(Mapping[str, Any], Generic[T]):
 
 
 @final
-class AsyncLiveMapping(LiveMappingView[T]):
+class AsyncLiveMapping[T](LiveMappingView[T]):
     """Settings that follow the cluster. A context manager, made by :meth:`Client.mapping`.
 
     ``value`` has the current settings without a request. A mapping without a type is also a read-only

@@ -7,7 +7,7 @@ back too, so that related values change together. The next write to the invalid 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from quorate.errors import ConfigError
 from quorate.mapping.follower import Changes
@@ -15,14 +15,13 @@ from quorate.mapping.shapes import Shape
 
 __all__ = ["SettingsTable"]
 
-T = TypeVar("T")
 
 INTERNAL_PREFIX: Final = b".quorate/"
 """Keys of recipes, which a mapping of a whole namespace does not show."""
 _DELETED: Final = object()
 
 
-class SettingsTable(Generic[T]):
+class SettingsTable[T]:
     """The settings in effect (``value``), and the errors of those that are held back (``errors``, by key)."""
 
     value: T

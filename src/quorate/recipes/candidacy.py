@@ -28,7 +28,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from enum import Enum
-from typing import Any, Final, Generic, NoReturn, TypeVar, final
+from typing import Any, Final, NoReturn, final
 
 from quorate.backends.reply import Reply, settled
 from quorate.client.flow import Flow
@@ -43,7 +43,6 @@ from quorate.recipes.options import PermitOptions, wait_seconds
 
 __all__ = ["Candidacy"]
 
-T = TypeVar("T", bound=HeldPermit)
 
 PAUSE_SECONDS: Final = 1.0
 """The pause after ``on_elected`` has raised, or the cluster has refused a campaign."""
@@ -94,7 +93,7 @@ class TermHolders(PermitHolders):
 
 
 @final
-class Candidacy(Generic[T]):
+class Candidacy[T: HeldPermit]:
     """The logic of a candidate, which begins at once. ``make_term`` returns the handle of a term."""
 
     def __init__(

@@ -12,7 +12,7 @@ import inspect
 import logging
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, NoReturn, ParamSpec, Protocol, TypeVar, final
+from typing import Any, Final, NoReturn, Protocol, final
 
 from quorate.client.backend import Backend
 from quorate.client.callbacks import CallbackThread, await_fully, refuse_unfinished
@@ -35,8 +35,6 @@ __all__ = [
     "ThreadWatchRunner",
 ]
 
-T = TypeVar("T")
-P = ParamSpec("P")
 
 SLICE_SECONDS: Final = 0.2
 """How soon an iterating thread notices that another one closed its watch."""
@@ -105,7 +103,7 @@ class ThreadRunner:
     def __init__(self) -> None:
         self._notify_futures = self.in_order()
 
-    def run(self, flow: Flow[T]) -> T:
+    def run[T](self, flow: Flow[T]) -> T:
         """Return the result of a flow. The flow has ended when this returns, however the wait ended."""
         try:
             return run(flow)
@@ -137,11 +135,11 @@ class ThreadRunner:
         """Return a function like :meth:`notify` whose callbacks run one after the other."""
         return CallbackThread(LINGER_SECONDS).call
 
-    def start(self, flow: Flow[T]) -> Future[T]:
+    def start[T](self, flow: Flow[T]) -> Future[T]:
         """Begin a flow, and return its future result."""
         return Future(flow, self._notify_futures)
 
-    def call(self, function: Callable[P, T], *arguments: P.args, **named: P.kwargs) -> T:
+    def call[**P, T](self, function: Callable[P, T], *arguments: P.args, **named: P.kwargs) -> T:
         """Call a function that blocks."""
         return function(*arguments, **named)
 
@@ -169,7 +167,7 @@ class TaskRunner:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._tasks: set[asyncio.Future[Any]] = set()  # keeps running callbacks from being collected
 
-    def run(self, flow: Flow[T]) -> Coroutine[Any, Any, T]:
+    def run[T](self, flow: Flow[T]) -> Coroutine[Any, Any, T]:
         """Return the result of a flow. Canceling the task raises CancelledError inside the flow."""
         if self._loop is None or self._loop.is_closed():
             self.attach()
@@ -192,11 +190,11 @@ class TaskRunner:
         sequence = TaskSequence(self._call)
         return lambda callback, *arguments: self.notify(sequence.add, callback, arguments)
 
-    def start(self, flow: Flow[T]) -> asyncio.Future[T]:
+    def start[T](self, flow: Flow[T]) -> asyncio.Future[T]:
         """Begin a flow, and return its future result."""
         return self._waker.start(flow)
 
-    async def call(self, function: Callable[P, T], *arguments: P.args, **named: P.kwargs) -> T:
+    async def call[**P, T](self, function: Callable[P, T], *arguments: P.args, **named: P.kwargs) -> T:
         """Call a function that blocks, in another thread."""
         call = functools.partial(function, *arguments, **named)
         return await in_thread(call)
@@ -254,7 +252,7 @@ class ThreadWatchRunner:
     def begun(self) -> None:
         """Wait for the end of the first flow, which has ended."""
 
-    def run(self, flow: Flow[T]) -> T | None:
+    def run[T](self, flow: Flow[T]) -> T | None:
         """Return the result of a flow, or None if the watch is closed."""
         try:
             return run(flow, self._take_step)
@@ -312,7 +310,7 @@ class TaskWatchRunner:
                 first.result()
             self._first = None
 
-    async def run(self, flow: Flow[T]) -> T | None:
+    async def run[T](self, flow: Flow[T]) -> T | None:
         """Return the result of a flow, or None if the watch is closed."""
         if self.closed:
             flow.close()

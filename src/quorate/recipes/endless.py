@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from quorate.backends.service import NoSpace
 from quorate.client.flow import Flow, Pause, seconds
@@ -25,7 +25,6 @@ from quorate.errors import (
 
 __all__ = ["LONG_SECONDS", "is_endless", "is_temporary", "outlast", "wait_limit", "watch_limit", "within"]
 
-T = TypeVar("T")
 
 LONG_SECONDS: Final = 999_999_999.0
 """The timeout of one attempt: more than thirty years, and the most that a request accepts."""
@@ -69,7 +68,7 @@ def is_temporary(error: BaseException) -> bool:
     return isinstance(error, (NotHappened, Indeterminate, SessionLost))
 
 
-def outlast(attempt: Callable[[float], Flow[T]]) -> Flow[T]:
+def outlast[T](attempt: Callable[[float], Flow[T]]) -> Flow[T]:
     """Repeat ``attempt(timeout)`` after each temporary error. An attempt that fails must leave nothing behind."""
     while True:
         try:
@@ -80,6 +79,6 @@ def outlast(attempt: Callable[[float], Flow[T]]) -> Flow[T]:
         yield Pause(RETRY_SECONDS)
 
 
-def within(limit: float, attempt: Callable[[float], Flow[T]]) -> Flow[T]:
+def within[T](limit: float, attempt: Callable[[float], Flow[T]]) -> Flow[T]:
     """Return ``attempt(limit)``, or a flow that outlasts outages if the limit is infinite."""
     return outlast(attempt) if limit == math.inf else attempt(limit)

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable
 from types import TracebackType
-from typing import Any, Final, NoReturn, Protocol, TypeVar, final
+from typing import Any, Final, NoReturn, Protocol, final
 
 from quorate.client.flow import Flow
 from quorate.errors import LockLost, QuorateError, Rejected
@@ -21,9 +21,6 @@ from quorate.recipes.context import NOT_PICKLED, Notifier, TaskRunner, ThreadRun
 from quorate.recipes.options import PermitOptions
 
 __all__ = ["CancelScope", "Handle", "HeldPermit", "Holders", "TaskHandle", "ThreadHandle"]
-
-ThreadSelf = TypeVar("ThreadSelf", bound="ThreadHandle")
-TaskSelf = TypeVar("TaskSelf", bound="TaskHandle")
 
 
 class Held(Protocol):
@@ -40,10 +37,7 @@ class Held(Protocol):
         """Return the scope, which has ended."""
 
 
-H = TypeVar("H", bound=Held)
-
-
-class Holders(Protocol[H]):
+class Holders[H: Held](Protocol):
     """Who holds a permit through a handle, as flows. :class:`~quorate.recipes.acquisition.PermitHolders` says more."""
 
     @property
@@ -182,7 +176,7 @@ class ThreadHandle(SafeExit, Handle):
             self._holders.abandon(held, owner)
             raise
 
-    def __enter__(self: ThreadSelf) -> ThreadSelf:
+    def __enter__[ThreadSelf: ThreadHandle](self: ThreadSelf) -> ThreadSelf:
         owner = self._owner()
         depth = self._holders.depth(owner)
         block = Block(owner)
@@ -300,7 +294,7 @@ class TaskHandle(Handle):
             self._holders.abandon(held, owner)
             raise
 
-    async def __aenter__(self: TaskSelf) -> TaskSelf:
+    async def __aenter__[TaskSelf: TaskHandle](self: TaskSelf) -> TaskSelf:
         owner = self._owner()
         if not await self._acquire_for(owner, None):
             raise await self._runner.run(self._holders.refusal())

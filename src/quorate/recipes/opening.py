@@ -5,11 +5,9 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Coroutine, Generator
 from types import TracebackType
-from typing import Any, Generic, ParamSpec, Protocol, TypeVar
+from typing import Any, Protocol
 
 __all__ = ["Opening", "opening"]
-
-P = ParamSpec("P")
 
 
 class _Entered(Protocol):
@@ -20,10 +18,7 @@ class _Entered(Protocol):
     ) -> None: ...
 
 
-M = TypeVar("M", bound=_Entered)
-
-
-class Opening(Generic[M]):
+class Opening[M: _Entered]:
     """A handle that is being opened: ``handle = await opening``, or ``async with opening as handle``.
 
     Nothing is sent before.
@@ -48,7 +43,7 @@ class Opening(Generic[M]):
         await self._handle.__aexit__(kind, value, trace)
 
 
-def opening(method: Callable[P, Coroutine[Any, Any, M]]) -> Callable[P, Opening[M]]:
+def opening[**P, M: _Entered](method: Callable[P, Coroutine[Any, Any, M]]) -> Callable[P, Opening[M]]:
     """Let the result of a coroutine function also be entered with ``async with``."""
 
     @functools.wraps(method)

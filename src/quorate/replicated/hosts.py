@@ -10,7 +10,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Final, Generic, Protocol, TypeAlias, TypeVar, final
+from typing import Any, Final, Protocol, TypeAlias, TypeVar, final
 
 from quorate.backends.reply import Reply
 from quorate.client.flow import Flow, Pause, call_logging_errors, check_callback, not_done, wait_limit
@@ -43,7 +43,7 @@ def refuse_nested(gate: Gate) -> None:
 
 
 @final
-class ThreadFuture(Generic[T]):
+class ThreadFuture[T]:
     """The result of :meth:`Replica.submit`, with the methods of :class:`~quorate.client.flow.Future`."""
 
     __slots__ = ("_host", "_result", "_waiters", "done")

@@ -7,7 +7,7 @@ import inspect
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast, overload
+from typing import Any, Final, NamedTuple, Protocol, cast, overload
 
 from quorate.errors import InvalidArgument
 from quorate.replicated.records import FieldNames
@@ -27,7 +27,6 @@ __all__ = [
 
 NEEDS_MSGSPEC: Final = "a class with @quorate.command needs msgspec: pip install msgspec"
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 VERSION_MAX: Final = (1 << 32) - 1
 _SINCE: Final = "__quorate_since__"
@@ -46,10 +45,10 @@ _guards: Final[weakref.WeakSet[Callable[..., Any]]] = weakref.WeakSet()
 
 
 @overload
-def command(method: F, /) -> F: ...
+def command[F: Callable[..., Any]](method: F, /) -> F: ...
 @overload
-def command(*, since: int = 1) -> Callable[[F], F]: ...
-def command(method: F | None = None, /, *, since: int = 1) -> F | Callable[[F], F]:
+def command[F: Callable[..., Any]](*, since: int = 1) -> Callable[[F], F]: ...
+def command[F: Callable[..., Any]](method: F | None = None, /, *, since: int = 1) -> F | Callable[[F], F]:
     """Mark a method as a command of a replicated object: see :class:`Replica`.
 
     Every replica runs it, so it must depend only on the object and its arguments. With ``since``, calls are refused

@@ -10,7 +10,7 @@ import itertools
 import json
 import struct
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple, TypeAlias
 
 FORMAT: Final = 1
 
@@ -92,15 +92,12 @@ class Claim:
     log_bytes: int
 
 
-J = TypeVar("J", Identity, Snapshot, Claim)
-
-
 def to_json(value: Identity | Snapshot | Claim) -> bytes:
     """Encode the value of a key."""
     return json.dumps(vars(value), separators=(",", ":")).encode()
 
 
-def from_json(cls: type[J], data: bytes) -> J:
+def from_json[J: (Identity, Snapshot, Claim)](cls: type[J], data: bytes) -> J:
     """Decode the value of a key, and ignore members that a later release has added."""
     known = {member.name for member in dataclasses.fields(cls)}
     return cls(**{name: value for name, value in json.loads(data).items() if name in known})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from types import TracebackType
-from typing import Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, final
+from typing import Any, Concatenate, Literal, final
 
 from quorate.client.keys import Key, Value, value_of
 from quorate.errors import InvalidArgument
@@ -17,13 +17,9 @@ from quorate.replicated.storage import Context, Storage
 
 __all__ = ["AsyncReplica"]
 
-S = TypeVar("S")
-R = TypeVar("R")
-P = ParamSpec("P")
-
 
 @final
-class AsyncReplica(Generic[S]):
+class AsyncReplica[S]:
     """This process's copy of a replicated object. A context manager, made by :meth:`Client.replicated`.
 
     Every replica applies the same commands in the same order, each once. Any number of tasks may share one. It
@@ -51,7 +47,7 @@ class AsyncReplica(Generic[S]):
         self._reading = host.reading
 
     @staticmethod
-    async def _open(
+    async def _open[R](
         context: Context,
         runner: TaskRunner,
         name: Key,
@@ -68,7 +64,7 @@ class AsyncReplica(Generic[S]):
         await runner.run(follower.open())
         return AsyncReplica(follower, host)
 
-    async def call(self, method: Callable[Concatenate[S, P], R], /, *arguments: P.args, **named: P.kwargs) -> R:
+    async def call[**P, R](self, method: Callable[Concatenate[S, P], R], /, *arguments: P.args, **named: P.kwargs) -> R:
         """Run a command on all replicas. Return a copy of its result once it is durable and applied here.
 
         Raises the command's own exception, InvalidArgument if the arguments do not fit their annotations, Rejected if
@@ -78,7 +74,9 @@ class AsyncReplica(Generic[S]):
         future: TaskFuture[R] = self._follower.submit(command, version, True)
         return await future
 
-    def submit(self, method: Callable[Concatenate[S, P], R], /, *arguments: P.args, **named: P.kwargs) -> TaskFuture[R]:
+    def submit[**P, R](
+        self, method: Callable[Concatenate[S, P], R], /, *arguments: P.args, **named: P.kwargs
+    ) -> TaskFuture[R]:
         """Like :meth:`call`, but return a future at once. Commands that succeed are applied in the order of submission.
 
         Raises Overloaded if too many are pending.

@@ -1,6 +1,6 @@
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Literal, Self, TypeAlias, TypeVar, disjoint_base, final
+from typing import Any, Literal, Self, TypeAlias, disjoint_base, final
 
 from quorate.ring._member import Member
 from quorate.ring.placement import Key
@@ -65,9 +65,8 @@ class Ring:
 def ring_from_bytes(data: bytes) -> Ring: ...
 
 _Nodes: TypeAlias = Iterable[str | Member] | Mapping[str, float]
-_P = TypeVar("_P", bound=Placed)
 
-def restored(kind: type[_P], form: bytes) -> _P: ...
+def restored[P: Placed](kind: type[P], form: bytes) -> P: ...
 
 @disjoint_base
 class Placed:

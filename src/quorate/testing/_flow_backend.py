@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from quorate.client.backend import ClientSession, Events, Rows, State
 from quorate.client.capabilities import QUORATE
@@ -16,7 +16,6 @@ from quorate.testing._flow_sessions import Parked, RigProcess, RigSession
 
 __all__ = ["RigBackend", "RigBackgroundLoop", "RigBackgroundTask"]
 
-T = TypeVar("T")
 
 TTL_SECONDS: Final = 10.0
 """The ttl of the session for writes that belong to no other session."""
@@ -167,7 +166,7 @@ class RigBackend:
 
     # Reading
 
-    def _read(self, look: Callable[[Reader], T], timeout: float) -> Flow[T]:
+    def _read[T](self, look: Callable[[Reader], T], timeout: float) -> Flow[T]:
         answer: T = yield Parked(self._client, lambda: (True, look(self._rig.store.reader)), self._rig.now + timeout)
         return answer
 

@@ -28,7 +28,7 @@ import sys
 import time as _time
 from collections.abc import Callable
 from types import TracebackType
-from typing import Any, Final, Generic, TypeVar, final
+from typing import Any, Final, final
 
 from quorate.client.flow import Flow, Pause, Step, seconds
 from quorate.errors import ConnectionLost, QuorateError
@@ -40,7 +40,6 @@ from quorate.testing._flow_sessions import Parked, RigSession
 
 __all__ = ["Cancelled", "FlowClient", "FlowRig", "FlowTask", "RigSession"]
 
-T = TypeVar("T")
 
 STEPS_MAX: Final = 100_000
 """How many steps may follow each other at one moment. After that, a flow is in an endless loop."""
@@ -53,7 +52,7 @@ class Cancelled(BaseException):
 
 
 @final
-class FlowTask(Generic[T]):
+class FlowTask[T]:
     """A running flow. It has a ``value`` or an ``error`` when it is ``done``."""
 
     def __init__(self, client: FlowClient, flow: Flow[T], name: str) -> None:
@@ -157,7 +156,7 @@ class FlowClient:
         self.lanes.append(session)
         return session
 
-    def spawn(self, flow: Flow[T], name: str) -> FlowTask[T]:
+    def spawn[T](self, flow: Flow[T], name: str) -> FlowTask[T]:
         """Start a flow in this process: see :meth:`FlowRig.spawn`."""
         return self.rig.spawn(flow, self, name)
 
@@ -282,13 +281,13 @@ class FlowRig:
 
     # Flows
 
-    def spawn(self, flow: Flow[T], client: FlowClient, name: str = "a flow") -> FlowTask[T]:
+    def spawn[T](self, flow: Flow[T], client: FlowClient, name: str = "a flow") -> FlowTask[T]:
         """Start a flow and run it to its first wait."""
         task = FlowTask(client, flow, name)
         self.tasks.append(task)
         return task
 
-    def run(self, flow: Flow[T], client: FlowClient, seconds: float = 1e6) -> T:
+    def run[T](self, flow: Flow[T], client: FlowClient, seconds: float = 1e6) -> T:
         """Run a flow to its end, and other possible events in between. Time advances when there are none."""
         task = self.spawn(flow, client)
         self.drive(lambda: task.done, seconds)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, final
+from typing import Any, Concatenate, Final, final
 
 from quorate.errors import InvalidArgument, Rejected
 from quorate.replicated.classes import machine_of
@@ -13,16 +13,12 @@ from quorate.replicated.machine import Failure, Machine, check_version, commands
 
 __all__ = ["MixedReplicas"]
 
-Old = TypeVar("Old")
-New = TypeVar("New")
-R = TypeVar("R")
-P = ParamSpec("P")
 
 _ADVICE: Final = "put the change into a command with the next since=, which can be called only after the upgrade"
 
 
 @final
-class MixedReplicas(Generic[Old, New]):
+class MixedReplicas[Old, New]:
     """A replica with the deployed code of a class, and one with the code that you want to deploy.
 
     Make the calls that both versions of your program make. Both replicas apply each call, and then load each other's
@@ -40,14 +36,14 @@ class MixedReplicas(Generic[Old, New]):
         self._index = 0
         self._check_snapshots("before the first command")
 
-    def call_old(self, method: Callable[Concatenate[Old, P], R], /, *arguments: P.args, **named: P.kwargs) -> R:
+    def call_old[**P, R](self, method: Callable[Concatenate[Old, P], R], /, *arguments: P.args, **named: P.kwargs) -> R:
         """Call a command of the old class. Return and raise as :meth:`quorate.Replica.call` does."""
         if "old" not in self._machines:
             raise Rejected("the old replica has stopped, because the object was upgraded; use call_new()")
         result: R = self._call("old", method, arguments, named)
         return result
 
-    def call_new(self, method: Callable[Concatenate[New, P], R], /, *arguments: P.args, **named: P.kwargs) -> R:
+    def call_new[**P, R](self, method: Callable[Concatenate[New, P], R], /, *arguments: P.args, **named: P.kwargs) -> R:
         """Call a command of the new class. Return and raise as :meth:`quorate.Replica.call` does."""
         result: R = self._call("new", method, arguments, named)
         return result

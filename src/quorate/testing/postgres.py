@@ -18,7 +18,7 @@ import tempfile
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import quote
 
 from quorate.errors import NodeFailed, Rejected, Unsupported
@@ -28,8 +28,6 @@ __all__ = ["PgBouncer", "PostgresPair", "PostgresServer"]
 
 START_SECONDS: Final = 120.0
 _STANDBY: Final = "standby"
-
-ServerT = TypeVar("ServerT", bound="_Server")
 
 
 class _Server:
@@ -48,7 +46,7 @@ class _Server:
         """Fill the directory, and return the command of the server."""
         raise NotImplementedError
 
-    def __enter__(self: ServerT) -> ServerT:
+    def __enter__[ServerT: _Server](self: ServerT) -> ServerT:
         with contextlib.ExitStack() as stack:
             self.directory = Path(stack.enter_context(_temporary_directory()))
             self.port: int = stack.enter_context(reserve_port()).getsockname()[1]

@@ -8,7 +8,7 @@ import contextlib
 import importlib
 import threading
 from collections.abc import AsyncIterator, Coroutine, Iterator
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 from quorate.app import App
 from quorate.app.core.django_internals import is_in_test_case
@@ -17,8 +17,6 @@ from quorate.errors import ConfigError
 from quorate.testing.apps import SETTLE_SECONDS, AppRig, run_app
 
 __all__ = ["SyncRig", "run_app_sync"]
-
-T = TypeVar("T")
 
 
 @final
@@ -32,7 +30,7 @@ class SyncRig:
         self.aio: Final = rig
         self._loop = loop
 
-    def call(self, call: Coroutine[Any, Any, T]) -> T:
+    def call[T](self, call: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the app's loop, and return its result: ``rig.call(Checkout.at("o1").result())``.
 
         Raises whatever ``call`` raises. Raises ConfigError if it is used after the ``with run_app_sync()`` block, or
@@ -47,7 +45,7 @@ class SyncRig:
         finally:
             future.cancel()  # stops the call if Ctrl-C or the test's time limit has ended the wait
 
-    def iterate(self, values: AsyncIterator[T]) -> Iterator[T]:
+    def iterate[T](self, values: AsyncIterator[T]) -> Iterator[T]:
         """Yield the ``values`` that an async test would read with ``async for``. Raises as :meth:`call` does."""
 
         async def advance() -> list[T]:

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import quorate.aio
 import quorate.app as q
 from app.support.event_loop import LONGEST_WAIT
 
-T = TypeVar("T")
 
-
-def play(app: q.App, scenario: Callable[[], Awaitable[T]], *, remote: bool = True, **options: Any) -> T:
+def play[T](app: q.App, scenario: Callable[[], Awaitable[T]], *, remote: bool = True, **options: Any) -> T:
     """Return what the scenario returns. ``remote``: calls go through a socket, as from another process."""
 
     async def main() -> T:

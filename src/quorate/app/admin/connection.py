@@ -9,7 +9,7 @@ import socket
 import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterable
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 import msgspec
 
@@ -33,7 +33,6 @@ from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, 
 
 __all__ = ["APPS", "Admin", "NoWorker", "app_names", "listed", "open_admin"]
 
-T = TypeVar("T")
 
 APPS: Final = ".quorate/app/"
 RETRY_SECONDS: Final = 0.1
@@ -147,7 +146,7 @@ class Admin:
             self._callers[peers] = Caller(self.watcher, peers, Extensions())
         return self._callers[peers]
 
-    async def ask_any(self, request: Request, result: type[T], among: Callable[[Worker], bool] = bool) -> T:
+    async def ask_any[T](self, request: Request, result: type[T], among: Callable[[Worker], bool] = bool) -> T:
         """Send a read to one worker after another, until one answers. Raises NoWorker, or a worker's error."""
         reason, deadline = "none is running", time.monotonic() + 2 * self.timeout
         answered: QuorateError | None = None
@@ -181,7 +180,7 @@ class Admin:
             await self.watcher.change(RETRY_SECONDS)
         raise refusal
 
-    async def ask(
+    async def ask[T](
         self, worker: Worker, request: Request, result: type[T], seconds: float, *, checks_stamp: bool = True
     ) -> T:
         """Send a request to one worker.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator
-from typing import TypeAlias, TypeVar, final
+from typing import final
 
 import msgspec
 
@@ -18,8 +18,6 @@ from quorate.errors import LimitExceeded, Unreachable
 
 __all__ = ["Reader", "WorkerReader", "open_reader", "open_rows"]
 
-T = TypeVar("T")
-
 
 @final
 class WorkerReader:
@@ -28,7 +26,7 @@ class WorkerReader:
     def __init__(self, admin: Admin) -> None:
         self._admin = admin
 
-    async def _ask(self, request: Read, result: type[T]) -> T:
+    async def _ask[T](self, request: Read, result: type[T]) -> T:
         try:
             return await self._admin.ask_any(request, result)
         except NoWorker as error:
@@ -69,7 +67,7 @@ class WorkerReader:
         return page and page + await self.entries(component, kind, of, page[-1], limit - len(page))
 
 
-Reader: TypeAlias = StateStore | WorkerReader
+type Reader = StateStore | WorkerReader
 
 
 @contextlib.asynccontextmanager

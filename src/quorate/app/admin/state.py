@@ -10,7 +10,7 @@ import base64
 import contextlib
 import itertools
 from collections.abc import AsyncIterator, Sequence
-from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, final
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, final
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -29,7 +29,6 @@ from quorate.errors import InvalidArgument, Rejected, Unreachable, Unsupported
 
 __all__ = ["Document", "Inspector", "Stored", "address_of", "find_address", "is_built_in_record"]
 
-T = TypeVar("T")
 Document: TypeAlias = dict[str, Any]
 
 LISTED_MAPS_MAX: Final = 100
@@ -316,7 +315,7 @@ def _encode_cursor(position: object) -> str:
     return base64.urlsafe_b64encode(msgspec.msgpack.encode(position)).decode().rstrip("=")
 
 
-def _decode_cursor(cursor: str, type: type[T]) -> T:
+def _decode_cursor[T](cursor: str, type: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(base64.urlsafe_b64decode(cursor.strip() + "=="), type=type)
     except ValueError, msgspec.DecodeError:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Place", "Progress", "Transfer"]
 
-Components: TypeAlias = dict[str, Declaration]
-Progress: TypeAlias = Callable[[str, int, int | None], None]
+type Components = dict[str, Declaration]
+type Progress = Callable[[str, int, int | None], None]
 """Receives the name of a step, the rows that it has handled, and their total if it is known."""
 
 

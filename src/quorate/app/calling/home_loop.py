@@ -9,13 +9,11 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator
 from threading import get_ident
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 from quorate.errors import ConfigError
 
 __all__ = ["HomeLoop"]
-
-T = TypeVar("T")
 
 
 @final
@@ -33,11 +31,11 @@ class HomeLoop:
         """Whether the current thread is that of the home loop."""
         return get_ident() == self._thread
 
-    async def run(self, request: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, request: Coroutine[Any, Any, T]) -> T:
         """Await a coroutine in the home loop, from any thread."""
         return await (request if self.is_here else self.move(request))
 
-    async def move(self, request: Coroutine[Any, Any, T]) -> T:
+    async def move[T](self, request: Coroutine[Any, Any, T]) -> T:
         """Await a coroutine in a new task of the home loop, which gets the current context variables."""
         if self.ended:
             request.close()
@@ -45,7 +43,7 @@ class HomeLoop:
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(request, self._loop))
 
     @contextlib.contextmanager
-    def reading(self, values: AsyncGenerator[T]) -> Iterator[Callable[[], Awaitable[list[T]]]]:
+    def reading[T](self, values: AsyncGenerator[T]) -> Iterator[Callable[[], Awaitable[list[T]]]]:
         """Run a generator in the home loop until the end of the block.
 
         The block gets a function that returns a list of the next value, or an empty list after the last one.

@@ -17,7 +17,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 from quorate.app.core._core import StepContext
 from quorate.app.core.durations import CALL_TIMEOUT, DefaultTimeout
@@ -30,7 +30,6 @@ from quorate.errors import Indeterminate, QuorateError, SessionLost, Unreachable
 
 __all__ = ["OutageWait", "begin_blocking_wait", "begin_outage_wait", "within_timeout"]
 
-T = TypeVar("T")
 
 FALLBACK_SHARE: Final = 0.2
 FALLBACK_SECONDS_MAX: Final = 5.0
@@ -59,7 +58,7 @@ def begin_blocking_wait(timeout: float | None = None) -> OutageWait | None:
     return None if is_on_loop else begin_outage_wait(timeout)
 
 
-async def within_timeout(requests: Coroutine[Any, Any, T], seconds: float) -> T:
+async def within_timeout[T](requests: Coroutine[Any, Any, T], seconds: float) -> T:
     """Await a coroutine whose requests together wait for an outage for at most ``seconds``."""
     outer = _outer_deadline.get()
     _outer_deadline.set(time.monotonic() + seconds)
@@ -130,7 +129,7 @@ class OutageWait:
             deadline = max(deadline, min(time.monotonic() + timeout, self.until))
         return min(deadline, self.fallback_at)
 
-    async def read(self, request: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def read[T](self, request: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Return the result of a request that changes nothing, and repeat it during an outage."""
         while True:
             try:
@@ -140,7 +139,7 @@ class OutageWait:
                     raise
             await asyncio.sleep(self.next_pause())
 
-    async def _read_once(self, request: Coroutine[Any, Any, T]) -> T:
+    async def _read_once[T](self, request: Coroutine[Any, Any, T]) -> T:
         reading = asyncio.ensure_future(request)
         try:
             while not (await asyncio.wait([reading], timeout=self.next_pause() or RETRY_SECONDS[0]))[0]:

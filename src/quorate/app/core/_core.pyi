@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Awaitable as _Awaitable
 from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping, Sequence
 from types import FrameType
-from typing import Any, Final, Generic, Literal, NoReturn, Self, TypeVar, disjoint_base, final
+from typing import Any, Final, Literal, NoReturn, Self, disjoint_base, final
 
 import msgspec
 
@@ -23,7 +23,6 @@ from quorate.app.core.records.slots import Claim, Slot, SlotId
 from quorate.app.core.records.wire import Call, Extra, HandOver, Message, Publish, SendAnswer
 from quorate.errors import LimitExceeded, QuorateError
 
-_T = TypeVar("_T")
 _Arguments = tuple[Any, ...]
 _Named = dict[str, Any]
 _Value = tuple[msgspec.Raw, ...]
@@ -105,7 +104,7 @@ class Awaitable(Steps):
 class Deadlines:
     loop: Final[asyncio.AbstractEventLoop]
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None: ...
-    def add(self, at: float, function: Callable[[_T], object], argument: _T) -> None: ...
+    def add[T](self, at: float, function: Callable[[T], object], argument: T) -> None: ...
     def move(self, argument: object, at: float) -> None: ...
     def remove(self, argument: object) -> None: ...
 
@@ -170,9 +169,9 @@ class BaseConnection:
     def _abort_unreadable(self, error: Exception) -> None: ...
 
 @final
-class RuntimeFinder(Generic[_T]):
-    def __init__(self, running: list[Any], search: Callable[[], _T]) -> None: ...
-    def __call__(self) -> _T: ...
+class RuntimeFinder[T]:
+    def __init__(self, running: list[Any], search: Callable[[], T]) -> None: ...
+    def __call__(self) -> T: ...
 
 @disjoint_base
 class BaseMethod:

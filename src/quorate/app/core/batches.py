@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from quorate.client.capabilities import Capabilities
 
 __all__ = ["guarded_rows_max", "in_batches", "read_each"]
 
-T = TypeVar("T")
 
 READS_AT_ONCE: Final = 8
 ZOOKEEPER_GUARDED_ROWS_MAX: Final = 16
@@ -31,7 +30,7 @@ def guarded_rows_max(service: Capabilities) -> int:
     return limits.get(service.service, service.transaction_operations)
 
 
-def in_batches(items: Sequence[T], size: int) -> list[list[T]]:
+def in_batches[T](items: Sequence[T], size: int) -> list[list[T]]:
     """Split items into lists of at most ``size``.
 
     >>> in_batches("abcde", 2)
@@ -40,7 +39,7 @@ def in_batches(items: Sequence[T], size: int) -> list[list[T]]:
     return [list(items[start : start + size]) for start in range(0, len(items), size)]
 
 
-async def read_each(names: Iterable[str], read: Callable[[str], Awaitable[T]]) -> dict[str, T]:
+async def read_each[T](names: Iterable[str], read: Callable[[str], Awaitable[T]]) -> dict[str, T]:
     """Return the result of ``read`` for each name, in their order. A few reads run at a time, and an error ends all."""
     ordered = list(names)
     unread = iter(ordered)

@@ -7,7 +7,7 @@ import contextlib
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from types import SimpleNamespace
-from typing import Any, Final, Literal, ParamSpec, TypeVar, final, overload
+from typing import Any, Final, Literal, final, overload
 
 import msgspec
 
@@ -32,8 +32,6 @@ from quorate.errors import ConfigError, InvalidArgument, LimitExceeded
 
 __all__ = ["Database"]
 
-P = ParamSpec("P")
-H = TypeVar("H", bound=WorkflowHandle[Any, Any])
 
 ARGUMENTS_BYTES_MAX: Final = 1_000_000
 """The size limit of a message's arguments.
@@ -67,11 +65,11 @@ class Database:
         self._sender: Any = BaseStateView(BaseKeyState(slot, None, name, EMPTY), self.definition)  # type: ignore
 
     @overload
-    async def send(
+    async def send[**P, H: WorkflowHandle[Any, Any]](
         self, connection: Any, method: Callable[P, Coroutine[Any, Any, H]], /, *arguments: P.args, **named: P.kwargs
     ) -> H: ...
     @overload
-    async def send(
+    async def send[**P](
         self, connection: Any, method: Callable[P, Awaitable[Any]], /, *arguments: P.args, **named: P.kwargs
     ) -> Any: ...
     @hides_locals
@@ -98,11 +96,11 @@ class Database:
         return self._handle_if_start(message, method)
 
     @overload
-    def send_sync(
+    def send_sync[**P, H: WorkflowHandle[Any, Any]](
         self, connection: Any, method: Callable[P, Coroutine[Any, Any, H]], /, *arguments: P.args, **named: P.kwargs
     ) -> H: ...
     @overload
-    def send_sync(
+    def send_sync[**P](
         self, connection: Any, method: Callable[P, Awaitable[Any]], /, *arguments: P.args, **named: P.kwargs
     ) -> Any: ...
     @hides_locals

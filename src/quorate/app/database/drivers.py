@@ -100,7 +100,7 @@ class SqlConnection(abc.ABC):
         """Return a context manager that raises Unconfirmed if a statement commits by itself, without the standby."""
         return contextlib.nullcontext()
 
-    async def run(self, script: Script[T]) -> T:
+    async def run[T](self, script: Script[T]) -> T:
         """Run a script on an async connection, and return its result."""
         rows: Any = None
         while True:
@@ -110,7 +110,7 @@ class SqlConnection(abc.ABC):
                 return cast(T, end.value)
             rows = await self.execute(*statement)
 
-    def run_sync(self, script: Script[T]) -> T:
+    def run_sync[T](self, script: Script[T]) -> T:
         """Run a script on a sync connection, and return its result."""
         rows: Any = None
         while True:
@@ -323,7 +323,7 @@ class SqlPool(abc.ABC):
         """Like :meth:`transaction`, but for a single read. If possible, the read runs outside a transaction."""
         return self.transaction(writes=False)
 
-    async def run(self, script: Script[T], context: Any, thread: Executor | None = None) -> T:
+    async def run[T](self, script: Script[T], context: Any, thread: Executor | None = None) -> T:
         """Run a script on the connection that ``context`` yields, and return the script's result.
 
         ``context`` comes from :meth:`transaction` or :meth:`reading`. A sync pool runs the script in ``thread``.

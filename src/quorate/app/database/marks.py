@@ -14,7 +14,7 @@ import json
 import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
-from typing import Any, Final, NamedTuple, TypeVar, final
+from typing import Any, Final, NamedTuple, final
 
 from quorate.app.core.entropy import random_fraction
 from quorate.app.database.breaker import Breaker
@@ -42,7 +42,6 @@ from quorate.postgres.sql import COMMIT_OPTIONS
 
 __all__ = ["DatabaseMarks"]
 
-T = TypeVar("T")
 
 LOCK_WAIT_MS: Final = 200
 """How long an insert into ``quorate_marks`` waits for another attempt's open transaction before it fails."""
@@ -382,7 +381,7 @@ class DatabaseMarks:
                 f"cannot ask {self._database} whether the step has committed: {type(error).__name__}: {error}"
             ) from None
 
-    async def _write(self, script: Script[T]) -> T:
+    async def _write[T](self, script: Script[T]) -> T:
         async with self._write_lock:
             result: T = await self._run_script(script, self._pool.transaction("read committed"))
             return result

@@ -12,7 +12,7 @@ import math
 import time
 from collections.abc import Coroutine, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 import msgspec
 
@@ -46,7 +46,6 @@ from quorate.errors import ConfigError, Moved, Unreachable
 __all__ = ["START_METHODS", "Databases", "define_relay", "is_callable_from_outbox"]
 
 START_METHODS: Final = ("start", "start_with", "execute")
-T = TypeVar("T")
 
 BUSY_SECONDS = 0.004
 IDLE_SECONDS = 0.1
@@ -79,7 +78,7 @@ def is_callable_from_outbox(definition: Definition, name: str) -> bool:
     return method is not None and method.is_exactly_once and (not is_internal or name == "resume")
 
 
-async def _run_or_abandon(statements: Coroutine[Any, Any, T], breaker: Breaker) -> T:
+async def _run_or_abandon[T](statements: Coroutine[Any, Any, T], breaker: Breaker) -> T:
     """Like ``wait_for`` with ``TIMEOUT_SECONDS``, but do not wait long for a cancel. A driver may never finish it."""
     task = asyncio.create_task(statements)
     task.add_done_callback(lambda task: task.cancelled() or task.exception())  # marks a late error as retrieved
@@ -134,7 +133,7 @@ class Databases:
             await asyncio.wait([asyncio.wrap_future(self._end_thread(name))], timeout=STOP_SECONDS)
 
     @starts_no_trace
-    async def run(self, name: str, script: Script[T], context: Any = None) -> T:
+    async def run[T](self, name: str, script: Script[T], context: Any = None) -> T:
         """Run a script in the database ``name``, with a time limit.
 
         ``context`` comes from the pool's ``transaction()`` or ``reading()``. The default is a transaction for reads.

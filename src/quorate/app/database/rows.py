@@ -8,7 +8,7 @@ Numbers also repeat after a backup is restored, so only the number and the rando
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -32,7 +32,6 @@ __all__ = [
     "insert",
 ]
 
-T = TypeVar("T")
 
 FORMAT: Final = 1
 """The version of a row's layout, which is stored in the column ``format``."""
@@ -150,7 +149,7 @@ class OutboxTable(NamedTuple):
         """Make the commit wait until the standby has all that this transaction has seen; see ``standby.py``."""
         yield (AWAIT_STANDBY,)
 
-    def confirmed(self, script: Script[T]) -> Script[T]:
+    def confirmed[T](self, script: Script[T]) -> Script[T]:
         """Run a script as a whole transaction, whose result no failover to a synchronous standby can contradict."""
         has_standby = yield from self.set_transaction_options()
         result = yield from script

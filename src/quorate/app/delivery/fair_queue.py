@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Protocol, TypeVar, final
+from typing import Any, Final, Protocol, final
 
 from quorate.app.core.records.slots import SlotId
 from quorate.app.model.clock import Alarm
@@ -28,9 +28,6 @@ class Rereadable(Protocol):
     def source(self) -> Any: ...
 
 
-T = TypeVar("T", bound=Rereadable)
-
-
 @dataclass(frozen=True, eq=False)
 class QueuePolicy:
     """``starting_max`` items of one component start at a time. A new receiver runs ``window`` of them."""
@@ -44,7 +41,7 @@ class QueuePolicy:
 
 
 @final
-class ReceiverQueue(Generic[T]):
+class ReceiverQueue[T: Rereadable]:
     """The items that wait for one receiver. At most ``window`` of them run, and none while it is blocked."""
 
     __slots__ = (
@@ -70,7 +67,7 @@ class ReceiverQueue(Generic[T]):
 
 
 @final
-class FairQueue(Generic[T]):
+class FairQueue[T: Rereadable]:
     """The queues of one policy and one component. They take turns. ``forget`` is called with each dropped item."""
 
     def __init__(self, policy: QueuePolicy, forget: Callable[[T], None]) -> None:

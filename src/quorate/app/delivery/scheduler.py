@@ -12,7 +12,7 @@ import itertools
 import logging
 import math
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, Protocol, TypeAlias, final
+from typing import Any, Final, Protocol, final
 
 from quorate.app.core.records.runs import BACKLOG, ERASURE, is_for_next_owner
 from quorate.app.core.records.slots import SlotId
@@ -50,7 +50,7 @@ SURVEYED_SLOTS_MAX: Final = 1024
 ENTRIES_PER_PASS: Final = 200
 """How many entries are read in one pass of the event loop."""
 
-Part: TypeAlias = WorkKind | None
+type Part = WorkKind | None
 """Which items to read from a slot: all items of one kind, or (None) those that were not due soon at the last read."""
 
 _log = logging.getLogger("quorate.app")

@@ -35,7 +35,7 @@ __all__ = [
 ]  # fmt: skip
 
 EntryKind: TypeAlias = Kind | Literal["ended runs"]
-ItemId: TypeAlias = tuple[OwnedSlot, bytes, EntryKind, bytes]
+type ItemId = tuple[OwnedSlot, bytes, EntryKind, bytes]
 """The slot, the key, and the kind and the name of the entry."""
 QueueId: TypeAlias = tuple[QueuePolicy, str, Hashable]
 """A policy, the component whose budget is used, and the receiver."""

@@ -10,7 +10,7 @@ import json
 import os
 import re
 from collections.abc import Coroutine, Iterable
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 from django.apps import apps
 from django.core import checks
@@ -42,7 +42,6 @@ from quorate.errors import ConfigError, InvalidArgument, NoQuorum, Unreachable
 
 __all__ = ["Backend", "TaskApp"]
 
-T = TypeVar("T")
 
 _ID_PATTERN: Final = re.compile(rf"({QUEUE_PATTERN})-[0-9a-f]{{30}}")
 """A task's id begins with the name of its queue, and has fewer than 64 characters."""
@@ -255,7 +254,7 @@ class TaskApp:
             return await read_state(workflow.at(id))
         return None
 
-    def _run_blocking(self, call: Coroutine[Any, Any, T]) -> T | None:
+    def _run_blocking[T](self, call: Coroutine[Any, Any, T]) -> T | None:
         """Run the coroutine ``call`` and wait for it: in this process's worker, or else through a client connection.
 
         The call gets empty context variables. Otherwise, if a step is running in this thread, Quorate would treat the

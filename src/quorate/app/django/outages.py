@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import InterfaceError, OperationalError
 
@@ -19,10 +19,8 @@ from quorate.errors import QuorateError
 
 __all__ = ["wait_for_database", "wait_for_workers"]
 
-T = TypeVar("T")
 
-
-def wait_for_database(connection: Any, request: Callable[[], T]) -> T:
+def wait_for_database[T](connection: Any, request: Callable[[], T]) -> T:
     """Return the result of a request on Django's ``connection``. In an attempt, connect again until that succeeds.
 
     A transaction ends with its connection, so a request inside of one is never repeated.
@@ -45,7 +43,7 @@ def wait_for_database(connection: Any, request: Callable[[], T]) -> T:
         time.sleep(wait.next_pause())
 
 
-def wait_for_workers(request: Callable[[], T], lacks_workers: Callable[[], bool]) -> T:
+def wait_for_workers[T](request: Callable[[], T], lacks_workers: Callable[[], bool]) -> T:
     """Return the result of a read. In an attempt, repeat it, unless it has failed only because no worker runs."""
     if (wait := begin_blocking_wait()) is None:
         return request()

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final, NamedTuple, TypeVar, final
+from typing import Any, Final, NamedTuple, final
 
 from quorate._forks import after_fork
 from quorate.app.core._core import BUCKETS, BaseCallStatistics, Histogram
@@ -34,7 +34,6 @@ from quorate.node.reports.metrics import MISSING
 
 __all__ = ["BUCKETS", "CallStatistics", "Histogram", "MetricsFile", "Source", "add_to_registry", "merge_processes"]
 
-T = TypeVar("T")
 
 MULTIPROCESS: Final = "PROMETHEUS_MULTIPROC_DIR"
 SHARE_SECONDS: Final = 2.0
@@ -155,7 +154,7 @@ class _Labels:
         self._app = app
         self._queues = queues if len(queues) > LABELED_TASKS_MAX else {}
 
-    def _merge(
+    def _merge[T](
         self, series: Iterable[tuple[tuple[str, ...], T]], combine: Callable[[T, T], T]
     ) -> dict[tuple[str, ...], T]:
         merged: dict[tuple[str, ...], T] = {}

@@ -9,7 +9,7 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeAlias, final
+from typing import Any, Final, NamedTuple, final
 
 from quorate.app.health.backlog import BacklogCounter
 from quorate.app.health.crowding import StoreSizeCheck
@@ -61,7 +61,7 @@ STALE_SECONDS: Final = 15.0
 RUNNING_MAX: Final = 10
 """How many of the longest-running calls a report lists."""
 
-CountStuckRuns: TypeAlias = Callable[[], Awaitable[Mapping[str, WorkCount | str]]]
+type CountStuckRuns = Callable[[], Awaitable[Mapping[str, WorkCount | str]]]
 
 _log = logging.getLogger("quorate.app")
 

@@ -7,7 +7,7 @@ import contextlib
 import contextvars
 import signal
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator
-from typing import Any, Final, Literal, TypeVar, final
+from typing import Any, Final, Literal, final
 
 from fastapi import Response
 from starlette.requests import ClientDisconnect
@@ -23,7 +23,6 @@ __all__ = [
     "retry_response", "until_disconnect", "until_shutdown",
 ]  # fmt: skip
 
-T = TypeVar("T")
 
 FIRST_EVENT_SECONDS: Final = 1.0
 """How long a stream waits for its first event before it sends status 200. A later error is sent as an event."""
@@ -71,7 +70,7 @@ class RequestCounter:
             self._free += 1
 
 
-async def until_disconnect(receive: Receive, work: Awaitable[T]) -> T:
+async def until_disconnect[T](receive: Receive, work: Awaitable[T]) -> T:
     """Return the result of some work. If the client disconnects first, cancel it and raise ClientDisconnect."""
 
     async def listen() -> None:
@@ -81,7 +80,7 @@ async def until_disconnect(receive: Receive, work: Awaitable[T]) -> T:
     return await _await_unless_interrupted(listen(), work, ClientDisconnect)
 
 
-async def until_shutdown(work: Awaitable[T]) -> T:
+async def until_shutdown[T](work: Awaitable[T]) -> T:
     """Return the result of some work. If uvicorn begins to stop first, cancel it and raise ConnectionLost.
 
     uvicorn waits for all responses before it ends the lifespan, and ASGI has no event for the start of a shutdown. So
@@ -99,7 +98,7 @@ async def until_shutdown(work: Awaitable[T]) -> T:
     return await _await_unless_interrupted(listen(), work, lambda: ConnectionLost("the web server is stopping"))
 
 
-async def _await_unless_interrupted(
+async def _await_unless_interrupted[T](
     end: Coroutine[Any, Any, None], work: Awaitable[T], error: Callable[[], Exception]
 ) -> T:
     working, listening = asyncio.ensure_future(work), asyncio.create_task(end)

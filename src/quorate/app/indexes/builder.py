@@ -14,7 +14,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import Any, Final, TypeAlias, cast, final
+from typing import Any, Final, cast, final
 
 from msgspec.structs import replace
 
@@ -48,7 +48,7 @@ REQUEST_SECONDS: Final = 30.0
 REST_FACTOR: Final = 2.0
 """While the component serves calls, the scan pauses for this multiple of the time that it has worked."""
 
-_Situation: TypeAlias = tuple[int, tuple[bytes, int] | None, int]
+type _Situation = tuple[int, tuple[bytes, int] | None, int]
 """``Table.worker_changes``, the record in the table, and the epoch of slot 0."""
 
 _log = logging.getLogger("quorate.app")

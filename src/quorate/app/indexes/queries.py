@@ -11,7 +11,7 @@ import contextlib
 import dis
 import itertools
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 from urllib.parse import unquote
 
 import msgspec
@@ -43,7 +43,6 @@ from quorate.errors import InvalidArgument, Unsupported
 
 __all__ = ["QueryServer", "describe_progress"]
 
-T = TypeVar("T")
 
 FIRST_KEYS: Final = 16
 """A prefix often has few keys, and a store may have to read the value of each key that it lists."""
@@ -108,7 +107,7 @@ class QueryServer:
             positions = [at for at in positions if (at >= last if query.reverse else at <= last)]
         return Page([hits[at] for at in positions], build, last)
 
-    async def _sealed(self, query: Query, read: Callable[[IndexStore], Awaitable[tuple[T, bytes]]]) -> tuple[T, str]:
+    async def _sealed[T](self, query: Query, read: Callable[[IndexStore], Awaitable[tuple[T, bytes]]]) -> tuple[T, str]:
         """Return the result of ``read`` on a complete index, and the id of its build."""
         if self._index_store is None:
             raise Unsupported(

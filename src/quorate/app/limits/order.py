@@ -5,15 +5,13 @@ from __future__ import annotations
 import bisect
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
-from typing import Generic, TypeVar, final
+from typing import final
 
 __all__ = ["FairOrder"]
 
-T = TypeVar("T")
-
 
 @final
-class FairOrder(Generic[T]):
+class FairOrder[T]:
     """One item for each pair of a priority and a group, in the order in which they are served.
 
     >>> order = FairOrder()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, overload
 
 from quorate.app.core.durations import CALL_TIMEOUT, Duration
 from quorate.app.model.clock import Alarm
@@ -16,10 +16,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Component"]
 
-P = ParamSpec("P")
-K = TypeVar("K")
-C = TypeVar("C", bound="Component[None]")
-
 
 class Home(Protocol):
     """The methods of an activation that its component uses."""
@@ -30,7 +26,7 @@ class Home(Protocol):
     def send(self, method: object, arguments: tuple[Any, ...], named: dict[str, Any]) -> Awaitable[None]: ...
 
 
-class Component(Generic[K]):
+class Component[K]:
     """Base class of all components. ``K`` is the type of their keys, and None for singletons and daemons.
 
     ``key`` identifies the activation. ``epoch`` grows with each owner of its slot: pass it to a database of your own
@@ -107,7 +103,7 @@ class Component(Generic[K]):
         """Delete the reminder called ``name``, if there is one. Raises InvalidArgument for an invalid name."""
         await self._activation.forget(name)
 
-    async def send(self, method: Callable[P, Awaitable[Any]], /, *arguments: P.args, **named: P.kwargs) -> None:
+    async def send[**P](self, method: Callable[P, Awaitable[Any]], /, *arguments: P.args, **named: P.kwargs) -> None:
         """Send a message to another component: ``await self.send(Account.at("ben").credit, 500)``.
 
         * ``method``: a method with ``@call(idempotent=True)``, taken from a reference to a component of this app.
@@ -143,7 +139,7 @@ class Component(Generic[K]):
 
     @overload
     @classmethod
-    def at(
+    def at[C: Component[None]](
         cls: type[C],
         key: None = None,
         /,

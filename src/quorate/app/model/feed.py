@@ -7,18 +7,16 @@ import copy
 import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Iterable
-from typing import Generic, Literal, TypeVar, final
+from typing import Literal, final
 
 from quorate._switches import refuse_boolean
 from quorate.errors import InvalidArgument, Overloaded
 
 __all__ = ["Feed"]
 
-T = TypeVar("T")
-
 
 @final
-class Feed(Generic[T]):
+class Feed[T]:
     """Publishes values to the open streams of one instance, and never waits for them.
 
     >>> async def main() -> list[int]:
@@ -102,7 +100,7 @@ class Feed(Generic[T]):
 
 
 @final
-class _Subscriber(AsyncIterator[T]):
+class _Subscriber[T](AsyncIterator[T]):
     def __init__(self, first: Iterable[T]) -> None:
         self.values = deque(first)
         self.changed = asyncio.Event()

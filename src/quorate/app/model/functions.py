@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from concurrent import futures
 from datetime import UTC, datetime
 from types import AsyncGeneratorType, GeneratorType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from quorate.app.core._core import StepContext
 from quorate.app.core.variables import current
@@ -24,7 +24,6 @@ from quorate.errors import ConfigError
 
 __all__ = ["KEEP_LATE", "call_function", "now", "resolve", "wait"]
 
-T = TypeVar("T")
 
 LEND_PLACE_AFTER_SECONDS: Final = 0.02
 """How long a function may block in ``q.wait()`` before another function may use its place in the thread pool.
@@ -142,7 +141,7 @@ def now() -> datetime:
     return datetime.fromtimestamp((outside_clock() if context is None else context.runtime.clock).now(), UTC)
 
 
-def wait(call: Coroutine[Any, Any, T], /) -> T:
+def wait[T](call: Coroutine[Any, Any, T], /) -> T:
     """The ``await`` of plain ``def`` methods and jobs: ``total = q.wait(self.state.get(int, default=0))``.
 
     ``call`` is the coroutine to wait for. Raises its errors, and ConfigError outside of such a method or job.

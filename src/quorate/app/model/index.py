@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections import deque
 from collections.abc import AsyncIterator, Callable
-from typing import Any, Final, Generic, Protocol, TypeVar, final
+from typing import Any, Final, Protocol, final
 
 import msgspec
 
@@ -21,8 +21,6 @@ from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = ["BoundIndex", "Index", "Matches", "check_limit", "indexes_of", "list_keys"]
 
-K = TypeVar("K")
-V = TypeVar("V")
 
 NAME_BYTES_MAX: Final = 100
 
@@ -42,7 +40,7 @@ class Searchable(Protocol):
 
 
 @final
-class Index(Generic[V]):
+class Index[V]:
     """An index over the values of a sharded component: ``by_customer = q.Index(Record, lambda order: order.customer)``.
 
     ``function`` maps a value of ``type`` to a scalar, to a tuple of scalars, or to None for a key that is left out. It
@@ -61,7 +59,7 @@ class Index(Generic[V]):
         self.function: Final = function
         self.version: Final = version
 
-    def __get__(self, instance: object, owner: type[Component[K]]) -> BoundIndex[K, V]:
+    def __get__[K](self, instance: object, owner: type[Component[K]]) -> BoundIndex[K, V]:
         return BoundIndex(owner, self)
 
     def __repr__(self) -> str:
@@ -69,7 +67,7 @@ class Index(Generic[V]):
 
 
 @final
-class BoundIndex(Generic[K, V]):
+class BoundIndex[K, V]:
     """An index of one component, such as ``Order.by_customer``. Any process of the app may search it."""
 
     def __init__(self, cls: type[Component[K]], index: Index[V]) -> None:
@@ -127,7 +125,7 @@ class BoundIndex(Generic[K, V]):
 
 
 @final
-class Matches(Listing[tuple[K, V]]):
+class Matches[K, V](Listing[tuple[K, V]]):
     """The result of ``find()``: keys with their values. Use ``async for``, or ``for`` in a plain ``def`` method."""
 
     def __init__(self, definition: Searchable, type: type[V], query: Query, limit: int | None) -> None:
@@ -195,7 +193,7 @@ def indexes_of(cls: type) -> dict[str, Index[Any]]:
     return indexes
 
 
-def list_keys(cls: type[Component[K]], prefix: str | bytes) -> Listing[K]:
+def list_keys[K](cls: type[Component[K]], prefix: str | bytes) -> Listing[K]:
     """Return the keys of a component that have a value or map items; see ``App.keys``."""
     definition = _definition_of(cls)
     if definition.key_type is type(None):

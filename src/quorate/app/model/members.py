@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 __all__ = ["members_of"]
 
-T = TypeVar("T")
 
-
-def members_of(cls: type, kind: type[T]) -> dict[str, T]:
+def members_of[T](cls: type, kind: type[T]) -> dict[str, T]:
     """Return the attributes of a class and its bases that are instances of ``kind``, sorted by name.
 
     This is a faster ``inspect.getmembers()``, which leaves out the attributes of ``object``.

@@ -18,10 +18,8 @@ from typing import (
     Final,
     Literal,
     NamedTuple,
-    ParamSpec,
     Protocol,
     TypeAlias,
-    TypeVar,
     final,
     overload,
 )
@@ -53,8 +51,6 @@ __all__ = [
     "types_of", "without_parameters",
 ]  # fmt: skip
 
-P = ParamSpec("P")
-R = TypeVar("R")
 Kind: TypeAlias = Literal["call", "read", "cast", "stream"]
 
 CAST_SECONDS: Final = 600.0
@@ -81,9 +77,11 @@ class Decorator(Protocol):
     """The type of ``@call(...)`` with options."""
 
     @overload
-    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
+    def __call__[**P, R](
+        self, function: Callable[P, Coroutine[Any, Any, R]], /
+    ) -> Callable[P, Coroutine[Any, Any, R]]: ...
     @overload
-    def __call__(self, function: Callable[P, R], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
+    def __call__[**P, R](self, function: Callable[P, R], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
 
 
 def _declare(function: Callable[..., Any], options: MethodOptions) -> Any:
@@ -111,9 +109,9 @@ def _as_coroutine_function(function: Callable[..., Any]) -> Any:
 
 
 @overload
-def call(function: Callable[P, Coroutine[Any, Any, R]], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
+def call[**P, R](function: Callable[P, Coroutine[Any, Any, R]], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
 @overload
-def call(function: Callable[P, R], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
+def call[**P, R](function: Callable[P, R], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
 @overload
 def call(
     *,
@@ -161,9 +159,9 @@ def call(
 
 
 @overload
-def read(function: Callable[P, Coroutine[Any, Any, R]], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
+def read[**P, R](function: Callable[P, Coroutine[Any, Any, R]], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
 @overload
-def read(function: Callable[P, R], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
+def read[**P, R](function: Callable[P, R], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
 def read(function: Callable[..., Any], /) -> Any:
     """Mark a method that changes nothing. Reads of one key may run at the same time, but never during a call.
 
@@ -173,7 +171,7 @@ def read(function: Callable[..., Any], /) -> Any:
 
 
 @overload
-def cast(function: Callable[P, Coroutine[Any, Any, None] | None], /) -> Callable[P, Coroutine[Any, Any, None]]: ...
+def cast[**P](function: Callable[P, Coroutine[Any, Any, None] | None], /) -> Callable[P, Coroutine[Any, Any, None]]: ...
 @overload
 def cast(*, timeout: Duration = CAST_SECONDS) -> Decorator: ...
 def cast(function: Callable[..., Any] | None = None, /, *, timeout: Duration = CAST_SECONDS) -> Any:
@@ -190,7 +188,7 @@ def cast(function: Callable[..., Any] | None = None, /, *, timeout: Duration = C
     return functools.partial(_declare, options=options) if function is None else _declare(function, options)
 
 
-def stream(function: Callable[P, AsyncIterator[R]], /) -> Callable[P, AsyncIterator[R]]:
+def stream[**P, R](function: Callable[P, AsyncIterator[R]], /) -> Callable[P, AsyncIterator[R]]:
     """Mark a method whose values the caller reads one by one: ``async for price in Ticker.at("eur").prices()``.
 
     ``function`` is an ``async def`` with ``yield``. It waits for slow callers. Raises ConfigError for any other
@@ -200,13 +198,13 @@ def stream(function: Callable[P, AsyncIterator[R]], /) -> Callable[P, AsyncItera
     return marked
 
 
-def starts_run(function: Callable[P, R], /, *, of_task: bool = False) -> Callable[P, R]:
+def starts_run[**P, R](function: Callable[P, R], /, *, of_task: bool = False) -> Callable[P, R]:
     """Mark a method that starts a run. Its callers also send which input fields came from a default factory."""
     setattr(function, _STARTS_RUN_ATTRIBUTE, "task" if of_task else "workflow")
     return function
 
 
-def tolerates_duplicates(function: Callable[P, R], /) -> Callable[P, R]:
+def tolerates_duplicates[**P, R](function: Callable[P, R], /) -> Callable[P, R]:
     """Mark one of Quorate's own methods as safe to receive a message twice, even late; see ``delivery/inbox.py``."""
     setattr(function, _TOLERATES_DUPLICATES_ATTRIBUTE, True)
     return function

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Final, TypeVar, final
+from typing import Final, final
 
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.entropy import random_fraction
@@ -14,7 +14,6 @@ from quorate.errors import InvalidArgument
 
 __all__ = ["GiveUp", "Interrupted", "Retry", "RetryAfter", "backoff", "draw_jitter", "mark_retried"]
 
-E = TypeVar("E", bound=BaseException)
 
 JITTER: Final = 0.2
 _IS_RETRIED: Final = "__quorate_is_retried__"
@@ -34,7 +33,7 @@ def draw_jitter(clock: Clock) -> float:
     return 1.0 if clock.is_manual else 1 - JITTER * random_fraction()
 
 
-def mark_retried(error: E, is_retried: bool) -> E:
+def mark_retried[E: BaseException](error: E, is_retried: bool) -> E:
     """Say whether a step that raises this error may be retried, regardless of ``Retry.on``. Returns the error."""
     vars(error)[_IS_RETRIED] = is_retried
     return error

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, overload
 
 from quorate.app.model.listing import Listing
 from quorate.errors import Unsupported
 
 __all__ = ["State", "StateMap"]
 
-T = TypeVar("T")
 
-
-class StateMap(ABC, Generic[T]):
+class StateMap[T](ABC):
     """Values of one type by text keys. Each item is stored separately, so a write touches only that item."""
 
     @overload
@@ -82,7 +80,7 @@ class State(ABC):
     __slots__ = ()
 
     @abstractmethod
-    async def get(self, type: type[T], *, default: T) -> T:
+    async def get[T](self, type: type[T], *, default: T) -> T:
         """Return the value: ``total = await self.state.get(int, default=0)``. The store is read once per activation.
 
         * ``type``: the type as which the value is decoded.
@@ -112,7 +110,7 @@ class State(ABC):
         raise Unsupported(f"{type(self).__name__} cannot erase a key: override erase()")
 
     @abstractmethod
-    def map(self, name: str, type: type[T]) -> StateMap[T]:
+    def map[T](self, name: str, type: type[T]) -> StateMap[T]:
         """Return one of the key's maps: ``await self.state.map("orders", Order).put(order.id, order)``.
 
         * ``name``: text of at most 100 bytes. A map that was never written is empty.

@@ -18,7 +18,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, Final, Literal, NamedTuple, TypeAlias, final
+from typing import Any, Final, Literal, NamedTuple, final
 
 from quorate._system import thread_clock
 from quorate.app.core._core import Deadlines
@@ -106,7 +106,7 @@ current_place: Final[ContextVar[ThreadPlace | None]] = ContextVar("quorate.place
 """The place in the thread pool that the running function holds, or that an attempt has reserved for its step."""
 
 
-_Work: TypeAlias = tuple[ThreadPlace, Callable[[], None], Callable[[], object], Callable[[], str]]
+type _Work = tuple[ThreadPlace, Callable[[], None], Callable[[], object], Callable[[], str]]
 
 
 @final

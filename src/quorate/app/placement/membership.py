@@ -16,7 +16,7 @@ import math
 import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence, Sized
-from typing import Any, Final, Protocol, TypeAlias, final
+from typing import Any, Final, Protocol, final
 
 import msgspec
 
@@ -77,7 +77,7 @@ DOUBTFUL_LEASE_SHARE: Final = 1 / 3
 With less, its renewals are late, so it suspects an outage that may have ended the sessions of other workers.
 """
 
-AskToTakeOver: TypeAlias = Callable[[str, HandOver], Awaitable[Sequence[int]]]
+type AskToTakeOver = Callable[[str, HandOver], Awaitable[Sequence[int]]]
 """See :meth:`Caller.hand_over`."""
 
 _log = logging.getLogger("quorate.app")

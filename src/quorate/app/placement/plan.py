@@ -19,7 +19,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Final, TypeAlias
+from typing import Final
 
 from quorate.app.core.batches import guarded_rows_max, in_batches
 from quorate.app.core.records.slots import Declaration, Slot, SlotId
@@ -54,7 +54,7 @@ RANK_PAUSE_SECONDS: Final = 0.3
 
 _PLANNED_KINDS: Final = ("sharded", "singleton")
 
-_Share: TypeAlias = tuple[str, float, str | None]
+type _Share = tuple[str, float, str | None]
 """The name, weight and zone of a ring member."""
 
 

@@ -25,7 +25,7 @@ import itertools
 import operator
 from collections import Counter, OrderedDict
 from collections.abc import Collection, Iterator, Sequence
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, final
 
 import msgspec
 
@@ -164,7 +164,7 @@ class _WorkerGroups:
         """By the keys of their groups in ``staying``."""
 
 
-_ComponentClaims: TypeAlias = tuple[str, dict[Slot, Claim], set[Slot]]
+type _ComponentClaims = tuple[str, dict[Slot, Claim], set[Slot]]
 """A component, and its values of ``Table.claims`` and ``Table.vacated``."""
 
 _fields_decoder: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeAlias, final
+from typing import Final, final
 
 from quorate.app.core.records.slots import SlotId
 from quorate.client.capabilities import QUORATE, Capabilities
@@ -20,7 +20,7 @@ __all__ = ["ReplaceClaims", "share_transactions"]
 WAIT_SECONDS: Final = 3.0
 """How long a group waits for the previous one, which may be retrying a claim that the service refuses."""
 
-ReplaceClaims: TypeAlias = Callable[[dict[SlotId, int]], Awaitable[None]]
+type ReplaceClaims = Callable[[dict[SlotId, int]], Awaitable[None]]
 """Replaces the claims that have these epochs with claims of this worker."""
 
 

@@ -7,13 +7,12 @@ import heapq
 import itertools
 import math
 from collections.abc import Callable, Hashable
-from typing import Final, Generic, TypeVar, final
+from typing import Final, final
 
 from quorate.app.model.clock import Alarm, Clock
 
 __all__ = ["TimerHeap"]
 
-T = TypeVar("T", bound=Hashable)
 
 PASS_ITEMS: Final = 200
 """How many items become due in one pass of the event loop."""
@@ -22,7 +21,7 @@ POLL_SECONDS: Final = 60.0
 
 
 @final
-class TimerHeap(Generic[T]):
+class TimerHeap[T: Hashable]:
     """A set of items with due times. One alarm calls ``on_due(item, due)`` for each, at most ``slack`` seconds late."""
 
     def __init__(self, clock: Clock, on_due: Callable[[T, float], object], *, slack: float = 0.0) -> None:

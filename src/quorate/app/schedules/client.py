@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import Any, Final, ParamSpec, TypeVar, final, overload
+from typing import Any, Final, final, overload
 
 from quorate.app.core.durations import CALL_TIMEOUT
 from quorate.app.core.names import is_printable
@@ -19,8 +19,6 @@ from quorate.errors import InvalidArgument, LimitExceeded
 
 __all__ = ["Schedules"]
 
-P = ParamSpec("P")
-In = TypeVar("In")
 
 NAME_BYTES_MAX: Final = 200
 """The longest name of a schedule. A run's id is the name plus the due time, so this leaves room for the time."""
@@ -40,11 +38,11 @@ class Schedules:
         self._by_name = definition.cls.by_name  # type: ignore[attr-defined]
 
     @overload
-    async def set(
+    async def set[**P](
         self, name: str, when: Cron | Every, target: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs
     ) -> None: ...
     @overload
-    async def set(self, name: str, when: Cron | Every, target: type[Workflow[In, Any]], input: In, /) -> None: ...
+    async def set[In](self, name: str, when: Cron | Every, target: type[Workflow[In, Any]], input: In, /) -> None: ...
     @hides_locals
     async def set(self, name: str, when: Cron | Every, target: Any, /, *args: Any, **kwargs: Any) -> None:
         """Create or replace a schedule: ``await schedules.set("digest/acme", q.Cron("0 7 * * *"), digest, "acme")``.

@@ -13,7 +13,7 @@ import logging
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Final, TypeVar, final
+from typing import Final, final
 
 import msgspec
 
@@ -45,7 +45,6 @@ SETTLED_SECONDS: Final = 600.0
 RECHECK_SECONDS: Final = 0.1
 PAGE_ENTRIES: Final = 100
 
-T = TypeVar("T")
 
 _log = logging.getLogger("quorate.app")
 
@@ -72,7 +71,7 @@ class Storage:
         if (wake := self.resting.pop(component, None)) is not None:
             wake()
 
-    async def read(self, request: Awaitable[T]) -> T:
+    async def read[T](self, request: Awaitable[T]) -> T:
         """Await a request that changes no state, and note its error if the request may succeed later."""
         began = self.window.begin()
         try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import AsyncIterator
-from typing import Any, Final, Protocol, TypeVar, final
+from typing import Any, Final, Protocol, final
 from urllib.parse import quote
 
 import msgspec
@@ -24,7 +24,6 @@ from quorate.errors import InvalidArgument, Rejected
 
 __all__ = ["StoredMap"]
 
-T = TypeVar("T")
 
 PAGE_ITEMS: Final = 256
 MAP_NAME_BYTES_MAX: Final = 100
@@ -51,7 +50,7 @@ class View(Protocol):
 
 
 @final
-class StoredMap(StateMap[T]):
+class StoredMap[T](StateMap[T]):
     """An item is the entry ``<map>/<generation>/<key>``. Clearing a map starts its next generation."""
 
     def __init__(self, view: View, name: str, type: type[T]) -> None:

@@ -5,17 +5,16 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, Generic, TypeVar, final
+from typing import Final, final
 
 __all__ = ["PacedScan", "scan_keys"]
 
-T = TypeVar("T")
 
 REST_SECONDS_MAX: Final = 1.0
 
 
 @final
-class PacedScan(Generic[T]):
+class PacedScan[T]:
     """An async iterator over pages. ``read(after, limit)`` returns the rows after a row, or the first ones for None.
 
     An empty page ends it. With ``ends_short``, so does one below the limit, which saves a read.

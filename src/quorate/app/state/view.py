@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 import msgspec
 
@@ -38,7 +38,6 @@ from quorate.errors import CallFailed, ConfigError, InvalidArgument, Overloaded,
 
 __all__ = ["StateView"]
 
-T = TypeVar("T")
 
 OUTBOX_MAX: Final = 10_000
 """The maximum number of messages that wait in the outbox of one key."""
@@ -57,7 +56,7 @@ class StateView(BaseStateView, State):
 
     # The value
 
-    async def get(self, type: type[T], *, default: T) -> T:
+    async def get[T](self, type: type[T], *, default: T) -> T:
         """See :class:`State`."""
         value: T = self._get(type, default, False)
         if value is MUST_WAIT:
@@ -161,7 +160,7 @@ class StateView(BaseStateView, State):
 
     # Entries
 
-    def map(self, name: str, type: type[T]) -> StateMap[T]:
+    def map[T](self, name: str, type: type[T]) -> StateMap[T]:
         """See :class:`State`."""
         if self._is_in_memory():
             raise ConfigError(f"{self.key.shown} is declared with state='memory', which has no maps: use a dict")

@@ -16,7 +16,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Container, Mapping
-from typing import Final, NamedTuple, Protocol, TypeAlias, final
+from typing import Final, NamedTuple, Protocol, final
 
 import msgspec
 
@@ -89,7 +89,7 @@ class ProblemSlot(Protocol):
     def describe(self, key: bytes) -> str: ...
 
 
-ProblemId: TypeAlias = tuple[SlotId, bytes, str]
+type ProblemId = tuple[SlotId, bytes, str]
 """The slot, the key and the action. The action of a step begins with ``_STEP_PREFIX``."""
 _STEP_PREFIX: Final = "step:"
 

@@ -7,7 +7,7 @@ import contextvars
 import copy
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from quorate.errors import Indeterminate, LimitExceeded, QuorateError, Rejected, Unreachable
 
@@ -18,11 +18,8 @@ GROUP_BYTES_MAX: Final = 1 << 20
 BUSY_REQUESTS: Final = 4
 """The batcher counts as busy if its latest group and its queue together have this many requests."""
 
-Request = TypeVar("Request")
-Result = TypeVar("Result")
 
-
-class Batcher(Generic[Request, Result]):
+class Batcher[Request, Result]:
     """Passes one group at a time to ``execute``, which returns a result or an error for each request."""
 
     def __init__(self, execute: Callable[[list[Request]], Awaitable[Sequence[Result | QuorateError]]]) -> None:
@@ -111,7 +108,7 @@ class Batcher(Generic[Request, Result]):
         self._waiting_bytes = 0
 
 
-def _fail(futures: Iterable[asyncio.Future[Result]], error: Exception) -> None:
+def _fail[Result](futures: Iterable[asyncio.Future[Result]], error: Exception) -> None:
     for future in futures:
         if not future.done():
             future.set_exception(copy.copy(error))  # callers add their key to the message

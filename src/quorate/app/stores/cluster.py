@@ -98,9 +98,9 @@ _TIME: Final = struct.Struct(">d")
 _log = logging.getLogger("quorate.app")
 
 
-_Request: TypeAlias = tuple[Commit, float, object]
+type _Request = tuple[Commit, float, object]
 _RowFuture: TypeAlias = asyncio.Future[tuple[int, bytes]]
-_Load: TypeAlias = tuple[bytes, float, _RowFuture]
+type _Load = tuple[bytes, float, _RowFuture]
 """The name of a row, the timeout, and the future for its version and its bytes."""
 
 

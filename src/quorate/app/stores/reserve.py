@@ -6,7 +6,7 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from quorate.api.aio_client import Client, Transaction
 from quorate.api.core import Committed
@@ -16,7 +16,6 @@ from quorate.store.views import Limit
 
 __all__ = ["StoreUsage", "client_name", "commit_with_reserve", "read_usage", "warn_full", "with_reserve"]
 
-T = TypeVar("T")
 
 WARN_SECONDS: Final = 10.0
 
@@ -60,7 +59,7 @@ async def commit_with_reserve(transaction: Transaction, **options: Any) -> Commi
     return await with_reserve(lambda reserve: transaction.commit(reserve=reserve, **options))
 
 
-async def with_reserve(commit: Callable[[bool], Awaitable[T]]) -> T:
+async def with_reserve[T](commit: Callable[[bool], Awaitable[T]]) -> T:
     """Call ``commit(False)``. If the store is full, call ``commit(True)``, which has to use the reserve."""
     try:
         return await commit(False)

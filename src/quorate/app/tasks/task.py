@@ -14,12 +14,9 @@ from typing import (
     Any,
     Concatenate,
     Final,
-    Generic,
     Literal,
-    ParamSpec,
     Protocol,
     TypedDict,
-    TypeVar,
     final,
     overload,
 )
@@ -64,9 +61,6 @@ __all__ = [
     "TransactionalTaskDecorator", "call_directly", "workflow_of",
 ]  # fmt: skip
 
-P = ParamSpec("P")
-R = TypeVar("R")
-T = TypeVar("T")
 
 _NO_WORKER_ADVICE: Final = "To store a task while no worker runs, use enqueue(), or send it through app.database()"
 _NO_OPTIONS: Final = start_options()
@@ -80,7 +74,7 @@ _inherited_contexts: Final[list[Context | None]] = []
 after_fork(lambda: _inherited_contexts.append(current.get()))
 
 
-class Task(Generic[P, R]):
+class Task[**P, R]:
     """A function that workers run later. :meth:`App.task` creates it. A direct call runs the function locally.
 
     >>> import asyncio
@@ -348,7 +342,7 @@ def call_directly(run_id: str | None, function: Callable[..., Any], /, *argument
     return _await_directly(result, ids) if inspect.iscoroutine(result) else result
 
 
-async def _await_directly(coroutine: Coroutine[Any, Any, T], ids: DirectCall) -> T:
+async def _await_directly[T](coroutine: Coroutine[Any, Any, T], ids: DirectCall) -> T:
     outer_ids = direct_call.get()
     direct_call.set(ids)
     try:
@@ -372,7 +366,7 @@ def _input_field(parameter: Field, annotation: Any) -> tuple[Any, ...]:
     return name, annotation, msgspec.field(default_factory=lambda: default) if is_mutable and default else default
 
 
-def _forward_to_workflow_handle(method: T) -> T:
+def _forward_to_workflow_handle[T](method: T) -> T:
     """Let ``send()`` and ``on_failure()`` accept the decorated method of TaskHandle.
 
     ``send()`` and ``on_failure()`` then call the method of the same name on the run's WorkflowHandle.
@@ -390,7 +384,7 @@ def _forward_to_workflow_handle(method: T) -> T:
 
 
 @final
-class TaskHandle(Generic[P, R]):
+class TaskHandle[**P, R]:
     """A handle to one run of a task, with its start options. The run need not exist yet. See :meth:`Task.at`."""
 
     def __init__(self, task: Task[P, R], id: str | None, timeout: Duration, options: dict[str, Any]) -> None:
@@ -570,7 +564,7 @@ def _new_id(context: Context | None, task: Task[Any, Any], input: Any) -> str:
     return new_message_id()
 
 
-async def _start_and_return(start: Coroutine[Any, Any, None], run: T) -> T:
+async def _start_and_return[T](start: Coroutine[Any, Any, None], run: T) -> T:
     try:
         await start
     except Unreachable as error:
@@ -579,7 +573,7 @@ async def _start_and_return(start: Coroutine[Any, Any, None], run: T) -> T:
     return run
 
 
-async def _await_with_worker_advice(request: Coroutine[Any, Any, T]) -> T:
+async def _await_with_worker_advice[T](request: Coroutine[Any, Any, T]) -> T:
     """Await ``request``. If it raises Unreachable, add advice on starting a task while no worker runs."""
     try:
         return await request
@@ -590,10 +584,10 @@ async def _await_with_worker_advice(request: Coroutine[Any, Any, T]) -> T:
 
 if TYPE_CHECKING:  # these subclasses only tell type checkers what a direct call takes and returns
 
-    class PlainTask(Task[P, R]):
+    class PlainTask[**P, R](Task[P, R]):
         def __call__(self, *arguments: P.args, **named: P.kwargs) -> R: ...
 
-    class AsyncTask(Task[P, R]):
+    class AsyncTask[**P, R](Task[P, R]):
         def __call__(self, *arguments: P.args, **named: P.kwargs) -> Coroutine[Any, Any, R]: ...
 
 else:
@@ -629,15 +623,15 @@ class TaskDecorator(Protocol):
     """The type of ``@app.task(...)`` with options."""
 
     @overload
-    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncTask[P, R]: ...  # type: ignore[overload-overlap]
+    def __call__[**P, R](self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncTask[P, R]: ...  # type: ignore[overload-overlap]
     @overload
-    def __call__(self, function: Callable[P, R], /) -> PlainTask[P, R]: ...
+    def __call__[**P, R](self, function: Callable[P, R], /) -> PlainTask[P, R]: ...
 
 
 class TransactionalTaskDecorator(Protocol):
     """The type of ``@app.task(transaction=...)``. Callers do not pass the connection parameter."""
 
     @overload
-    def __call__(self, function: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]], /) -> Task[P, R]: ...
+    def __call__[**P, R](self, function: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]], /) -> Task[P, R]: ...
     @overload
-    def __call__(self, function: Callable[Concatenate[Any, P], R], /) -> Task[P, R]: ...
+    def __call__[**P, R](self, function: Callable[Concatenate[Any, P], R], /) -> Task[P, R]: ...

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Collection
-from typing import Final, Protocol, TypeVar, final
+from typing import Final, Protocol, final
 
 from quorate.app.core.records.routes import NO_ADDRESS, split_route
 from quorate.app.transport.machines import describe_machine, is_same_network
@@ -43,9 +43,6 @@ class ConnectionAttempt(Protocol):
         """Close the socket, if there is one."""
 
 
-A = TypeVar("A", bound=ConnectionAttempt)
-
-
 @final
 class Router:
     """Connects through a worker's port or through the tunnel, and remembers which ports have answered."""
@@ -64,7 +61,7 @@ class Router:
             if route not in routes:
                 task.cancel()
 
-    async def reach(self, route: str, direct: A, new_tunneled: Callable[[], A]) -> A:
+    async def reach[A: ConnectionAttempt](self, route: str, direct: A, new_tunneled: Callable[[], A]) -> A:
         """Return the attempt that the worker has greeted. Raises Unreachable."""
         now = asyncio.get_running_loop().time()
         while len(self._failing_since) > ROUTES_MAX:
@@ -79,7 +76,7 @@ class Router:
         self._failing_since[route] = math.inf
         return direct
 
-    async def _race(self, route: str, direct: A, new_tunneled: Callable[[], A]) -> A:
+    async def _race[A: ConnectionAttempt](self, route: str, direct: A, new_tunneled: Callable[[], A]) -> A:
         attempts: dict[asyncio.Task[None], A] = {}
         winner: A | None = None
         try:

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Iterable
-from typing import TypeVar, cast
+from typing import cast
 
 __all__ = ["gather_all"]
 
-T = TypeVar("T")
 
-
-async def gather_all(awaitables: Iterable[Awaitable[T]]) -> list[T]:
+async def gather_all[T](awaitables: Iterable[Awaitable[T]]) -> list[T]:
     """Return all results. Raises the first error only when all have ended, so that no work is left running."""
     outcomes = await asyncio.gather(*awaitables, return_exceptions=True)
     for outcome in outcomes:

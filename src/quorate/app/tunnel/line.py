@@ -6,7 +6,7 @@ import asyncio
 import dataclasses
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, final
+from typing import TYPE_CHECKING, Any, Final, final
 
 from quorate._untraced import starts_no_trace
 from quorate.app.core.forks import close_in_forks
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Fetch", "TunnelConnection"]
 
-Fetch: TypeAlias = Callable[..., Awaitable[list[Any]]]
+type Fetch = Callable[..., Awaitable[list[Any]]]
 """Runs a statement with its arguments, and returns its rows."""
 
 RETRY_SECONDS: Final = 1.0

@@ -11,7 +11,7 @@ import asyncio
 import functools
 import ipaddress
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, NamedTuple, TypeAlias, final
+from typing import Any, Final, NamedTuple, final
 
 from quorate.app.core.records.processes import LifeSign, WorkerProcess
 from quorate.app.tunnel.table import SIGN, UNANSWERED_MS
@@ -19,7 +19,7 @@ from quorate.errors import QuorateError, Unreachable
 
 __all__ = ["FIND_ENDS", "CombinedLifeSigns", "DatabaseLifeSigns", "Ends", "has_remote_proxy", "life_sign_sql"]
 
-Watch: TypeAlias = Callable[[WorkerProcess, Callable[[LifeSign], None]], Awaitable[None]]
+type Watch = Callable[[WorkerProcess, Callable[[LifeSign], None]], Awaitable[None]]
 
 POLL_SECONDS: Final = 0.5
 FAILURES_MAX: Final = 10

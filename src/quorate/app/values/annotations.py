@@ -40,7 +40,6 @@ __all__ = [
     "name_of", "parts", "sends_other_keys",
 ]  # fmt: skip
 
-T = TypeVar("T")
 
 NO_DEFAULT: Final[Any] = object()
 CACHED_ANNOTATIONS_MAX: Final = 1024
@@ -203,7 +202,7 @@ def _analyze(annotation: Any) -> _Analysis:
     return analysis
 
 
-def cached_by_annotation(function: Callable[[Any], T]) -> Callable[[Any], T]:
+def cached_by_annotation[T](function: Callable[[Any], T]) -> Callable[[Any], T]:
     """Cache a function whose result depends only on the :func:`parts` of an annotation."""
 
     @functools.wraps(function)

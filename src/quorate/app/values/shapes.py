@@ -69,7 +69,7 @@ OldDigestTest: TypeAlias = Callable[[models.Omit, models.Omit], bool]
 It takes two predicates, each called as ``predicate(record, field_name)``. The first says whether a ``default_factory``
 filled the field, and the second whether the earlier version of the class lacked the field.
 """
-_Location: TypeAlias = tuple[int | bytes, ...]
+type _Location = tuple[int | bytes, ...]
 """The positions in lists and the keys in dicts that lead to a value."""
 
 _encode: Final = msgspec.msgpack.encode

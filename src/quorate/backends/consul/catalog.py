@@ -14,7 +14,7 @@ import math
 import re
 import time
 from collections.abc import Mapping
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, final
 from urllib.parse import quote
 
 from quorate.backends.consul.blocking import BlockingQuery
@@ -25,7 +25,7 @@ from quorate.errors import ConnectionLost, InvalidArgument, NoQuorum, QuorateErr
 
 __all__ = ["Catalog", "Record", "check_metadata"]
 
-Record: TypeAlias = dict[str, Any]
+type Record = dict[str, Any]
 """An instance: service, address, port, tags, metadata, weight, status and reason."""
 
 WEIGHT: Final = "quorate-weight"

@@ -10,7 +10,7 @@ import base64
 import itertools
 import secrets
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 from quorate.backends.consul.guard import Guard
 from quorate.backends.consul.leases import Lease
@@ -24,8 +24,6 @@ from quorate.client.flow import Flow
 from quorate.errors import AccessDenied, Indeterminate, LimitExceeded, Rejected, SessionLost, having_done
 
 __all__ = ["ConsulSession"]
-
-T = TypeVar("T")
 
 
 def _check_size(operations: int) -> None:
@@ -67,7 +65,7 @@ class ConsulSession:
     def deadline(self) -> float:
         return min(self._lease.deadline, self._guard.deadline)
 
-    def _run(self, flow: Flow[T]) -> Reply[T]:
+    def _run[T](self, flow: Flow[T]) -> Reply[T]:
         return failed(_session_over()) if self._lease.is_over else carry(flow, no_pause)
 
     # Reading

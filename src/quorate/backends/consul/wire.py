@@ -18,7 +18,7 @@ import ssl
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, TypeAlias, final
+from typing import Any, Final, NamedTuple, final
 
 from quorate._inherited import DaemonThread, block_sigpipe, rest_if_forked
 from quorate.backends.reply import Reply
@@ -230,7 +230,7 @@ def _is_readable(sock: socket.socket) -> bool:
     return bool(waiting.poll(0))
 
 
-_Job: TypeAlias = "tuple[Reply[Answer], str, str, Any] | Callable[[], Any]"
+type _Job = tuple[Reply[Answer], str, str, Any] | Callable[[], Any]
 
 
 def _run(connection: AgentConnection, reply: Reply[Answer], method: str, path: str, body: Any) -> None:

@@ -19,7 +19,7 @@ import struct
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, final
 from urllib.parse import unquote
 
 from quorate._inherited import DaemonThread, block_sigpipe, rest_if_forked
@@ -110,7 +110,7 @@ class Call:
             self._on_end(status)
 
 
-Task: TypeAlias = "tuple[Call, bytes, bool] | Callable[[], Any]"
+type Task = tuple[Call, bytes, bool] | Callable[[], Any]
 
 
 @final

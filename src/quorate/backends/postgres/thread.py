@@ -12,7 +12,7 @@ import selectors
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar, final
+from typing import Any, final
 
 from quorate._inherited import DaemonThread, block_sigpipe
 from quorate.backends.reply import Reply
@@ -21,7 +21,6 @@ from quorate.errors import ConnectionLost, Rejected
 
 __all__ = ["LoopThread", "wait_until_set"]
 
-T = TypeVar("T")
 
 _log = logging.getLogger("quorate.backends")
 
@@ -125,7 +124,7 @@ class LoopThread:
             else:
                 _start_native_thread(self._work)
 
-    def ask(self, work: Callable[..., Awaitable[T]], *arguments: Any) -> Reply[T]:
+    def ask[T](self, work: Callable[..., Awaitable[T]], *arguments: Any) -> Reply[T]:
         """Run a coroutine function in the loop, and return its result."""
         reply: Reply[T] = Reply()
         if self._loop is not None and asyncio._get_running_loop() is self._loop:
@@ -134,13 +133,13 @@ class LoopThread:
             self.call(lambda: self._begin(reply, work, arguments))
         return reply
 
-    def _begin(self, reply: Reply[T], work: Callable[..., Awaitable[T]], arguments: tuple[Any, ...]) -> None:
+    def _begin[T](self, reply: Reply[T], work: Callable[..., Awaitable[T]], arguments: tuple[Any, ...]) -> None:
         if self._is_closed:
             self.deliver(reply.fail, Rejected("the client is closed"))
         else:
             self._requests[reply] = asyncio.Task(self._answer(reply, work, arguments), loop=self._loop)
 
-    async def _answer(self, reply: Reply[T], work: Callable[..., Awaitable[T]], arguments: tuple[Any, ...]) -> None:
+    async def _answer[T](self, reply: Reply[T], work: Callable[..., Awaitable[T]], arguments: tuple[Any, ...]) -> None:
         try:
             value = await work(*arguments)
         except asyncio.CancelledError:

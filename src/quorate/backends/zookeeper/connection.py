@@ -22,7 +22,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, Final, Protocol, TypeVar, final
+from typing import Any, Final, Protocol, final
 
 from kazoo.exceptions import (
     AuthFailedError,
@@ -76,7 +76,6 @@ SASL_REQUIRED: Final = (
     "ZooKeeper requires SASL; write zookeeper://user:password@host/prefix?sasl=digest-md5, or ?sasl=gssapi for Kerberos"
 )
 
-T = TypeVar("T")
 
 _log = logging.getLogger("quorate.backends")
 
@@ -420,7 +419,7 @@ class SessionConnection:
         with contextlib.suppress(OSError, AttributeError):  # it is being closed
             self.client._connection._write_sock.send(b"\0")
 
-    def run(self, flow: Flow[T]) -> Reply[T]:
+    def run[T](self, flow: Flow[T]) -> Reply[T]:
         """Run a flow without pauses in the thread of the connection."""
         reply: Reply[T] = Reply()
         self.soon(lambda: carry(flow, no_pause, reply))

@@ -12,7 +12,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from quorate.cli.data.pace import Pace
 from quorate.client._client import NativeClient
@@ -40,7 +40,7 @@ from quorate.storage.whole_file import whole_file
 
 __all__ = ["save_running"]
 
-Progress: TypeAlias = Callable[[int, int], object]
+type Progress = Callable[[int, int], object]
 """Called with the bytes received and the estimated total."""
 
 LABEL: Final = "quorate snapshot save"

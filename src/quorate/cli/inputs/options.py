@@ -8,7 +8,7 @@ import os
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -26,8 +26,6 @@ __all__ = [
     "json_option",
     "single_option",
 ]
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class KeyType(click.ParamType[bytes] if TYPE_CHECKING else click.ParamType):  # type: ignore[misc]
@@ -125,7 +123,7 @@ class UrlOption(ListOption):
         return values[-1]
 
 
-def single_option(*names: str, **settings: Any) -> Callable[[F], F]:
+def single_option[F: Callable[..., Any]](*names: str, **settings: Any) -> Callable[[F], F]:
     """Return an option that refuses two different values. By itself, click would silently use the last one."""
 
     def take_one(context: click.Context, option: click.Parameter, values: tuple[Any, ...]) -> Any:
@@ -136,7 +134,7 @@ def single_option(*names: str, **settings: Any) -> Callable[[F], F]:
     return click.option(*names, multiple=True, callback=take_one, **settings)
 
 
-def combine(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+def combine[F: Callable[..., Any]](*options: Callable[[Any], Any]) -> Callable[[F], F]:
     """Return one decorator that adds all these options, in this order."""
 
     def decorate(function: F) -> F:

@@ -14,7 +14,7 @@ import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 from click.core import ParameterSource
@@ -29,7 +29,6 @@ from quorate.errors import ConfigError
 
 __all__ = ["MembersParam", "RaftParam", "check_variables", "read_file", "setting"]
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 SIMILARITY_MIN: Final = 0.85
 """The minimum similarity of a misspelled variable."""
@@ -66,7 +65,7 @@ class ListSetting(Setting, ListOption):
     """A setting whose flag may be repeated to add to its list."""
 
 
-def setting(flag: str, *, is_list: bool = False, **attributes: Any) -> Callable[[F], F]:
+def setting[F: Callable[..., Any]](flag: str, *, is_list: bool = False, **attributes: Any) -> Callable[[F], F]:
     """Return an option that also reads an environment variable: QUORATE_DATA_DIR for ``--data-dir``."""
     name = flag.partition("/")[0].strip("-").upper().replace("-", "_")
     return click.option(flag, cls=ListSetting if is_list else Setting, envvar=f"QUORATE_{name}", **attributes)

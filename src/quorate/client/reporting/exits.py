@@ -6,14 +6,12 @@ import functools
 import inspect
 import logging
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from quorate.client.reporting.frames import hide_own_locals
 from quorate.client.reporting.sentry import protect_sentry_events
 
 __all__ = ["hide_locals_in_record", "hides_locals"]
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 def hide_locals_in_record(record: logging.LogRecord) -> bool:
@@ -25,7 +23,7 @@ def hide_locals_in_record(record: logging.LogRecord) -> bool:
     return True
 
 
-def hides_locals(function: F) -> F:
+def hides_locals[F: Callable[..., Any]](function: F) -> F:
     """Decorate a function, sync or async, so that its errors show neither its variables nor those of its helpers.
 
     This costs a few calls, so it suits functions that wait for a server anyway.

@@ -6,7 +6,7 @@ import math
 from types import TracebackType
 from typing import final
 
-from quorate.mapping.live import WAIT_SECONDS, Live, T, _Updates
+from quorate.mapping.live import WAIT_SECONDS, Live, _Updates
 from quorate.recipes.context import ThreadRunner
 from quorate.recipes.endless import wait_limit
 
@@ -14,7 +14,7 @@ __all__ = ["Updates"]
 
 
 @final
-class Updates(_Updates[T]):
+class Updates[T](_Updates[T]):
     """An iterator over a value that changes: the current value, and then each new one.
 
     If the value changes several times between two calls, only the latest is returned. Only one thread at a time may

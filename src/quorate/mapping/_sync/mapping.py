@@ -7,7 +7,7 @@ from typing import Any, final
 
 from quorate.client.keys import Key
 from quorate.mapping._sync.live import Updates
-from quorate.mapping.mapping import LiveMappingView, T, _Settings
+from quorate.mapping.mapping import LiveMappingView, _Settings
 from quorate.mapping.spawner import ThreadSpawner
 from quorate.recipes.context import RecipeContext, ThreadRunner
 
@@ -15,7 +15,7 @@ __all__ = ["LiveMapping"]
 
 
 @final
-class LiveMapping(LiveMappingView[T]):
+class LiveMapping[T](LiveMappingView[T]):
     """Settings that follow the cluster. A context manager, made by :meth:`Client.mapping`.
 
     ``value`` has the current settings without a request. A mapping without a type is also a read-only

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import types
 import typing
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from quorate.node.cluster.membership import RANDOM_IDS
 
@@ -31,7 +31,6 @@ __all__ = [
     "to_json",
 ]
 
-T = TypeVar("T")
 
 FORMAT: Final = 1
 TOPIC: Final = "peers"
@@ -238,7 +237,7 @@ def to_json(value: Any) -> Any:
     return [to_json(item) for item in value] if isinstance(value, tuple) else value
 
 
-def from_json(kind: type[T], value: Any) -> T:
+def from_json[T](kind: type[T], value: Any) -> T:
     """Return the document in parsed JSON. Raises ValueError if a field is missing or has another type.
 
     >>> from_json(Ballot, {"round": 3, "added_later": True})

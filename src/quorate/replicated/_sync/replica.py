@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from types import TracebackType
-from typing import Any, Concatenate, Generic, Literal, final
+from typing import Any, Concatenate, Literal, final
 
 from quorate.client.keys import Key, Value, value_of
 from quorate.errors import InvalidArgument
@@ -13,14 +13,13 @@ from quorate.recipes.context import ThreadRunner
 from quorate.replicated.follower import Follower
 from quorate.replicated.hosts import ThreadFuture, ThreadHost, ThreadReading
 from quorate.replicated.listener import Listener
-from quorate.replicated.replica import P, R, S
 from quorate.replicated.storage import Context, Storage
 
 __all__ = ["Replica"]
 
 
 @final
-class Replica(Generic[S]):
+class Replica[S]:
     """This process's copy of a replicated object. A context manager, made by :meth:`Client.replicated`.
 
     Every replica applies the same commands in the same order, each once. Any number of threads may share one. It
@@ -48,7 +47,7 @@ class Replica(Generic[S]):
         self._reading = host.reading
 
     @staticmethod
-    def _open(
+    def _open[R](
         context: Context,
         runner: ThreadRunner,
         name: Key,
@@ -65,7 +64,7 @@ class Replica(Generic[S]):
         runner.run(follower.open())
         return Replica(follower, host)
 
-    def call(self, method: Callable[Concatenate[S, P], R], /, *arguments: P.args, **named: P.kwargs) -> R:
+    def call[**P, R](self, method: Callable[Concatenate[S, P], R], /, *arguments: P.args, **named: P.kwargs) -> R:
         """Run a command on all replicas. Return a copy of its result once it is durable and applied here.
 
         Raises the command's own exception, InvalidArgument if the arguments do not fit their annotations, Rejected if
@@ -75,7 +74,7 @@ class Replica(Generic[S]):
         future: ThreadFuture[R] = self._follower.submit(command, version, True)
         return future.result()
 
-    def submit(
+    def submit[**P, R](
         self, method: Callable[Concatenate[S, P], R], /, *arguments: P.args, **named: P.kwargs
     ) -> ThreadFuture[R]:
         """Like :meth:`call`, but return a future at once. Commands that succeed are applied in the order of submission.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import random
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast, final
+from typing import Any, Concatenate, Final, cast, final
 
 from quorate.errors import InvalidArgument
 from quorate.raft import COMMAND, TransferLeadership
@@ -33,8 +33,6 @@ from quorate.testing.simulation.world import SECOND, World
 
 __all__ = ["SimCluster"]
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 HEAL_SECONDS: Final = 30.0
 """Simulated seconds within which a healed cluster must have a leader, commit a write, and agree."""
@@ -202,13 +200,15 @@ class SimCluster(World):
 
     # -- commands
 
-    def command(self, method: Callable[Concatenate[Any, P], Any], /, *arguments: P.args, **named: P.kwargs) -> bytes:
+    def command[**P](
+        self, method: Callable[Concatenate[Any, P], Any], /, *arguments: P.args, **named: P.kwargs
+    ) -> bytes:
         """Encode a call of a :func:`quorate.command` method, for :meth:`load`."""
         if self._codec is None:
             raise InvalidArgument("the simulated class has no method with @quorate.command; use propose(bytes)")
         return self._codec.encode(method, arguments, named)[0]
 
-    def call(self, method: Callable[Concatenate[Any, P], R], /, *arguments: P.args, **named: P.kwargs) -> R:
+    def call[**P, R](self, method: Callable[Concatenate[Any, P], R], /, *arguments: P.args, **named: P.kwargs) -> R:
         """Like :meth:`propose`, for a :func:`quorate.command` method. Raises the exception of the command."""
         result = self.propose(self.command(method, *arguments, **named))
         if isinstance(result, Raised):

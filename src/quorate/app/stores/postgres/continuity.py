@@ -47,7 +47,7 @@ TRUSTED_SECONDS: Final = WRITER_DAYS * 86_400 * 2 / 3
 """The age up to which a write's row in ``quorate_writers`` surely still exists. Older rows may have been deleted."""
 
 Procedure: TypeAlias = Literal["take", "commit", "seal", "purge"]
-Follow: TypeAlias = Callable[[DatabaseServer | None, DatabaseServer, bool], Awaitable[None]]
+type Follow = Callable[[DatabaseServer | None, DatabaseServer, bool], Awaitable[None]]
 """Receives the former server, the new one, and whether commits were lost. The new one is not used if this raises."""
 
 _SERVER: Final = f"""

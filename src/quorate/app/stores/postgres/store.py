@@ -12,7 +12,7 @@ import functools
 import math
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, final
 from urllib.parse import quote, unquote
 
 from quorate.app.core.records.slots import Slot, SlotId, claim_key
@@ -77,7 +77,7 @@ DELETE FROM {schema}.quorate_slots USING set_config('synchronous_commit', 'off',
 WHERE (app, component, slot, epoch) = ($1, $2, $3, $4)
 """
 
-_Columns: TypeAlias = tuple[Any, ...]
+type _Columns = tuple[Any, ...]
 
 
 @final

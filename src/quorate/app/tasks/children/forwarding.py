@@ -10,7 +10,7 @@ import contextlib
 import socket
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeAlias, final
+from typing import Any, final
 
 from quorate.app.tasks.children.frames import read_frame, receive_frame, to_frame
 from quorate.app.tasks.intake.rows import Rows
@@ -19,7 +19,7 @@ from quorate.errors import ConnectionLost, QuorateError
 
 __all__ = ["StoreRows", "WorkerDestination", "serve_child"]
 
-StoreRows: TypeAlias = Callable[[Rows, float | None], Awaitable[None]]
+type StoreRows = Callable[[Rows, float | None], Awaitable[None]]
 
 
 @final

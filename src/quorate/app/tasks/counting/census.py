@@ -10,7 +10,7 @@ import asyncio
 import functools
 import math
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Final, Protocol, TypeAlias, final
+from typing import Final, Protocol, final
 
 import msgspec
 
@@ -61,7 +61,7 @@ MESSAGES_PER_READ: Final = 10
 _FAILED_RUNS: Final = index_prefix("by_status", 1) + encode_part("failed")
 _STUCK_RUNS: Final = index_prefix("by_status", 1) + encode_part("stuck")
 
-MeasureOutbox: TypeAlias = Callable[[str], Awaitable[Mapping[str, WorkCount]]]
+type MeasureOutbox = Callable[[str], Awaitable[Mapping[str, WorkCount]]]
 """Returns the rows in the outbox of a database by their component, or raises QuorateError."""
 
 

@@ -356,7 +356,7 @@ class Enqueuing:
                 if isinstance(error, QuorateError):
                     error.args = (f"{error} (enqueue_many: {note})",)
                 else:
-                    error.__notes__ = [*getattr(error, "__notes__", ()), f"enqueue_many: {note}"]  # type: ignore[attr-defined]
+                    error.__notes__ = [*getattr(error, "__notes__", ()), f"enqueue_many: {note}"]
             raise
 
 

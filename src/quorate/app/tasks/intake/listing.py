@@ -14,7 +14,7 @@ import time
 import weakref
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final, TypeAlias, cast, final
+from typing import TYPE_CHECKING, Final, cast, final
 
 from quorate.aio import Client
 from quorate.api.core import Found
@@ -148,7 +148,7 @@ class RowNameCache:
         return [row.without(len(self._prefix)) for row in await self._client._runner.run(reading)]
 
 
-RowReader: TypeAlias = Client | RowNameCache
+type RowReader = Client | RowNameCache
 """An object that reads rows, with the methods ``range(start, end, limit=)`` and ``count(start, end)``."""
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections.abc import Awaitable
-from typing import Final, TypeAlias, final
+from typing import Final, final
 
 from quorate.aio import Client
 from quorate.app.core.batches import in_batches
@@ -22,7 +22,7 @@ ROW_BYTES_MAX: Final = 1024
 """The most rows in a batch, and the size of the largest row that is batched. Within these limits, a batch fits into one
 transaction of any service, so it is stored atomically."""
 
-_Group: TypeAlias = list[tuple[tuple[bytes, bytes], asyncio.Future[None]]]
+type _Group = list[tuple[tuple[bytes, bytes], asyncio.Future[None]]]
 
 _by_client: Final[dict[Client, _WriteBatcher]] = {}
 """The batcher of each client that has a call of :func:`store_rows_batched` under way."""

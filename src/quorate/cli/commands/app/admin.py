@@ -10,7 +10,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ParamSpec
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -32,7 +32,6 @@ __all__ = [
     "store_option",
 ]
 
-P = ParamSpec("P")
 
 app_argument = click.argument("name", metavar="APP")
 store_option = click.option(
@@ -41,7 +40,7 @@ store_option = click.option(
 )  # fmt: skip
 
 
-def asynchronous(command: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def asynchronous[**P](command: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Let click call a coroutine function."""
 
     @functools.wraps(command)

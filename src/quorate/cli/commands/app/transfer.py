@@ -7,7 +7,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -23,9 +23,6 @@ if TYPE_CHECKING:  # the framework has optional dependencies
     from quorate.app.admin.transfer import Place, Transfer
 
 __all__ = ["TRANSFER_COMMANDS"]
-
-
-T = TypeVar("T")
 
 
 def _parse_slots(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> dict[str, int]:
@@ -147,7 +144,7 @@ async def _open_place(name: str, url: str | None, store: str, timeout: float) ->
             yield Place(await StoppedApp.read(client, name), catalog)
 
 
-def _run(
+def _run[T](
     work: Callable[[Transfer, Place], Awaitable[T]], name: str, url: str | None, store: str, timeout: float,
     slots: dict[str, int], replace: bool,
 ) -> T:  # fmt: skip

@@ -11,14 +11,12 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar
 
 from quorate.errors import NodeFailed, NotHappened, QuorateError, SessionLost
 from quorate.testing.torture.record import Record, RecordedOperation
 
 __all__ = ["Attempt", "Problem", "Settings", "User", "Workload", "outcome_of"]
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -43,7 +41,7 @@ class Problem:
 
 
 @dataclass(frozen=True)
-class Attempt(Generic[T]):
+class Attempt[T]:
     """The outcome of an operation. True if it was acknowledged."""
 
     outcome: str
@@ -76,7 +74,7 @@ class User:
         if seconds:
             time.sleep(seconds)
 
-    def attempt(
+    def attempt[T](
         self,
         workload: str,
         key: str,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.errors import Indeterminate, NotHappened, ReplicaStopped
 from quorate.testing.torture.workloads.base import Attempt, Settings, User
@@ -15,7 +15,6 @@ from quorate.testing.torture.workloads.registers import KEYS, TURNS, Registers
 
 __all__ = ["Replicated"]
 
-T = TypeVar("T")
 
 LOG_BYTES = 4096
 REOPEN_CHANCE = 0.02
@@ -80,7 +79,7 @@ class Replicated(Registers):
         command = json.dumps([key, kind, argument]).encode()
         user.attempt(self.name, key, kind, argument, lambda: self._use(user, lambda replica: replica.propose(command)))
 
-    def _use(self, user: User, operation: Callable[[Any], T]) -> T:
+    def _use[T](self, user: User, operation: Callable[[Any], T]) -> T:
         try:
             return operation(self._replica_of(user))
         except ReplicaStopped as error:
