@@ -90,7 +90,7 @@ int tls_shaking(const tls *connection);
  * tls_prove writes the message of the connecting side and returns its length, or 0 if the connection uses the newest
  * key already. tls_take_proof checks that message on the accepting side, adopts the new identity and writes the answer.
  * tls_take_answer checks the answer. Both return 0, or -1 if the proof is wrong. */
-enum { TLS_PROOF_MAX = SECRET_KEY + IDENTITY_MAX };
+enum { TLS_PROOF_MAX = (int)SECRET_KEY + (int)IDENTITY_MAX };
 size_t tls_prove(tls *connection, const tls_secret *newer, uint8_t out[TLS_PROOF_MAX]);
 int tls_take_proof(tls *connection, const tls_secret *newer, const uint8_t *proof, size_t length,
                    uint8_t answer[SECRET_KEY]);
