@@ -4,8 +4,8 @@ import collections
 
 import pytest
 
-from quorate.app.core._core import Changes
 from quorate.app.delivery.relay import Relay
+from quorate.app.delivery.row_starts import RowSources
 from quorate.app.tasks.intake import relay
 from quorate.app.workflows.journal.records import StartOptions
 from simulator.bugs.mutations import applied
@@ -17,11 +17,8 @@ from simulator.stories.story import Event, Node, Story
 from simulator.subjects import arrivals, enqueuing
 
 
-async def forget_the_last_round(self, load_state=Relay._load_state):
-    """A new relay discards the stored list of the rows that have become messages."""
-    if self._stored_value is None:
-        await self._key.commit(Changes(value=()))
-    await load_state(self)
+async def erase_before_the_row_is_gone(self, workflow, rows):
+    return set()
 
 
 async def delete_before_the_commit(self, rows):
@@ -35,16 +32,16 @@ def story(*events, retention=0, **settings):
 
 ENQUEUE, LONG_DEATH = Event(0.1, "enqueue", run="T/e1"), Event(0, "kill", down=4.0)
 LOST_COMMIT = Event(0, "spoil", cue="commit", of=f"{relay.RELAY}/", fate="lost", seconds=0.3)
-BUGS = {  # two rows with the same id become messages
+BUGS = {
     "twice": (
         "a row gets only one run",
-        (Relay, "_load_state", forget_the_last_round),
-        story(Event(0, "refuse_deletions"), Event(0, "kill", cue="erased"), ENQUEUE, ENQUEUE),
+        (RowSources, "find_unerasable_runs", erase_before_the_row_is_gone),
+        story(Event(0, "refuse_deletions"), Event(0, "kill", cue="erased"), ENQUEUE),
     ),
     "never": (
         "a row gets a run",
         (relay.IncomingRelay, "_store_messages", delete_before_the_commit),
-        story(LOST_COMMIT, ENQUEUE, ENQUEUE),
+        story(LOST_COMMIT, ENQUEUE, ENQUEUE),  # two rows with the same id become messages
     ),
     "young": (
         "the age of a run counts from its row",

@@ -2,14 +2,22 @@
 
 import pytest
 
+from quorate.app.core._core import Changes
 from quorate.app.database import relay, rows
+from quorate.app.delivery.relay import Relay
 from simulator.playing.play import judge
 from simulator.stories.story import Event, Node, Story
 from simulator.subjects import outbox
-from simulator.test_enqueuing import forget_the_last_round
 
 RELAY_KEY_PREFIX = f"{outbox.RELAY}/"
 _oldest = rows.OutboxTable.oldest  # the original, before any patch
+
+
+async def forget_the_last_round(self, load_state=Relay._load_state):
+    """A new relay discards the stored list of the rows that have become messages."""
+    if self._stored_value is None:
+        await self._key.commit(Changes(value=()))
+    await load_state(self)
 
 
 def delete_by_number(table, relayed):

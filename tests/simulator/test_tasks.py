@@ -40,7 +40,7 @@ BUGS = {
         story([BOOK], LOST_ANSWER, CANCEL, kind="task"),
     ),
     "a last failure does not wait for an open commit": (
-        Edit(MARKS_MODULE, "except (Obstacle, StepMistake):\n            raise",
+        Edit(MARKS_MODULE, "except Obstacle, StepMistake:\n            raise",
              "except Obstacle:\n            return None"),
         OUTCOME,
         story([Node("step", transaction=True, attempts=1)], Event(0, "spoil_commit", cue="sql commit", seconds=2.0)),

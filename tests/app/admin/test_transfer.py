@@ -220,7 +220,7 @@ def test_damaged_file_changes_nothing(run, url, tmp_path):
     for damaged in (b"", b"\x1f\x8bno", b"\xff", data[:-9], b"".join(lines[:-1]), data.replace(b"YW5uYQ", b"YW5uZQ")):
         path.write_bytes(damaged)
         assert "is damaged" in run("import", "state", "--replace", code=2)
-    path.write_bytes(data.replace(b'"version":6', b'"version":7'))
+    path.write_bytes(data.replace(b'"version":7', b'"version":8'))
     assert "upgrade Quorate" in run("import", "state", "--replace", code=1)
     assert rows_of(url) == before
     path.write_bytes(b"\xef\xbb\xbf" + data.replace(b"\n", b"\r\n\r\n"))

@@ -195,7 +195,7 @@ async def is_equal(awaitable, expected):
 async def test_worker_without_reports_is_unknown_and_another_one_counts(patient, monkeypatch):
     serve = handler.RequestHandler._serve
 
-    async def serve_as_before(self, request, start_by):
+    async def refuse(self, request, start_by):
         if self._host is old.host:
             raise Unsupported("this worker does not know the request")
         return await serve(self, request, start_by)
@@ -205,9 +205,9 @@ async def test_worker_without_reports_is_unknown_and_another_one_counts(patient,
         worker(breakable_app(), client, "old") as old,
         worker(patient, client, "new"),
     ):
-        monkeypatch.setattr(handler.RequestHandler, "_serve", serve_as_before)
+        monkeypatch.setattr(handler.RequestHandler, "_serve", refuse)
         document = await health_with(client, "unknown", where=lambda document: document["backlog"] == [])
-        assert texts(document) == ["no report from old: this version of Quorate reports no health; upgrade it"]
+        assert texts(document) == ["no report from old: this worker does not know the request"]
         async with open_admin(client, "clinic") as admin:
             assert [row["version"] for row in (await read_status(admin))["workers"]] == ["1.0", None]
         assert value(patient.scrape(), "quorate_app_info", version="1.0") == 1

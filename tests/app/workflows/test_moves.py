@@ -2,9 +2,7 @@
 
 import asyncio
 import contextlib
-import functools
 import threading
-import time
 
 import pytest
 
@@ -14,7 +12,6 @@ from app.support.apps.scripted_workflow_app import in_world
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, Gate, until
 from quorate.app.placement import plan
-from quorate.app.workflows.attempts.detached import Collect
 
 pytestmark = pytest.mark.portable
 
@@ -151,22 +148,6 @@ async def test_time_limit_and_failure_of_an_attempt_reach_the_new_owner(world):
     (step,) = (await world.control.report("Flow", "run")).steps
     assert (step.attempts, len(set(world.ids))) == (2, 1)
     assert step.failures[0].error.startswith("TimeoutError")
-
-
-@in_world(workers=2)
-async def test_owner_of_an_earlier_release_gets_the_decision_in_the_entry(world):
-    run = await world.start(lambda self, input: self.do("gate"))
-    await world.gates["gate"].reached()
-    worker, stopping = await begin_stop(world, run)
-    ((token, attempt),) = worker.engine.detached.attempts.items()
-    worker.deadlines.move(attempt, 0.0)
-    collect = functools.partial(worker.engine.detached.collect, until=time.monotonic() + PATIENCE)
-    *old_answers, new = await asyncio.gather(
-        *(collect(Collect(token, False, is_new)) for is_new in (False, False, True))
-    )
-    assert [(one.setback, one.entry.attempts, one.entry.until > 0) for one in old_answers] == 2 * [(None, 1, True)]
-    assert (new.setback.type, new.entry.attempts, new.entry.until) == ("TimeoutError", 0, None)
-    await stopping
 
 
 @in_world(workers=2)

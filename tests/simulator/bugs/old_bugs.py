@@ -43,7 +43,7 @@ CANCEL_BUGS = (
         "cancel-is-an-ordinary-error",
         "gather(return_exceptions=True) hides a cancel, a task on a plain future misses it, and it breaks locks.",
         "f5225562",
-        (Edit(REPLAY, "elif entry.cancels_tasks:", "elif False:"),),
+        (Edit(REPLAY, "elif not old_rules.cancels_only_awaits(entry):", "elif False:"),),
         WORKFLOW_TESTS + "test_cancel.py::test_canceled_run_does_not_ship_after_gathering_errors",
     ),
     Mutation(
@@ -60,7 +60,7 @@ CANCEL_BUGS = (
         (
             Edit(
                 REPLAY,
-                'entry.position > acted_on and (entry.kind != "cancel" or entry.cancels_tasks)',
+                'entry.position > acted_on and not (has_old_cancel and entry.kind == "cancel")',
                 'entry.shares_commit or (entry.kind == "cancel" and entry.cancels_tasks)',
             ),
             _ASSUME_RUN_SAW_ALL_OUTCOMES,

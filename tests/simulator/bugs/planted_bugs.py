@@ -318,7 +318,7 @@ BUGS_WITH_STORIES = (
     _plant(
         "fetched-result-forgets-failure",
         "A step with attempts=1 runs twice if it fails after its worker has lost a session.",
-        Edit(DETACHED, "fault, setback=setback)", "fault)"),
+        Edit(DETACHED, "fault, setback=attempt.setback)", "fault)"),
     ),
     _plant(
         "relay-forgets-next-lane",
