@@ -183,7 +183,8 @@ class Task[**P, R]:
 
         member: Any = perform_in_process if self._in_process else perform_async if self._is_async else perform
         member.__signature__ = _TRANSACTION_SIGNATURE if has_connection else _STEP_SIGNATURE
-        member.__name__, member.__annotations__ = name, {"return": self._types.result}
+        result = self._types.result  # functools.wraps() copies __annotate__, and not __annotations__
+        member.__name__, member.__annotate__ = name, lambda format: {"return": result}
         members = {"run": run, "perform": step_decorator(member), "__quorate_task__": self, "__doc__": function.__doc__}
         members["__quorate_queued__"] = QueuedStep(
             self.queue, name, getattr(members["perform"], POLICY), self._is_async,
