@@ -5,13 +5,13 @@ This module imports nothing else of Quorate. The tree is part of the public inte
     QuorateError
     ├ NotHappened      nothing was written; safe to retry            ← NotLeader, NoQuorum, Overloaded, Rejected,
     │                                                                  AccessDenied, Unsupported, Moved, Unreachable,
-    │                                                                  CallCycle
+    │                                                                  CallCycle, LockBusy, TooLate, NeverSupported
     ├ Indeterminate    the operation may have happened               ← RequestTimeout, ConnectionLost
     ├ SessionLost      you no longer own anything of the session     ← LockLost
     ├ Compacted        the requested history no longer exists
     ├ ReplicaStopped   this copy of a replicated object has stopped
     ├ InvalidArgument  (also ValueError)                             ← NoSuchRun, RunEnded
-    ├ LimitExceeded
+    ├ LimitExceeded                                                  ← NoRoom, StoreFull
     ├ ConfigError
     ├ EmptyRing        (also LookupError)
     ├ CallFailed       the called component raised an error          ← StepFailed
@@ -24,9 +24,8 @@ from __future__ import annotations
 
 import contextlib
 import copy
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
-from weakref import WeakKeyDictionary
 
 __all__ = [
     "AccessDenied",
@@ -41,9 +40,12 @@ __all__ = [
     "InvalidArgument",
     "InvariantBroken",
     "LimitExceeded",
+    "LockBusy",
     "LockLost",
     "Moved",
+    "NeverSupported",
     "NoQuorum",
+    "NoRoom",
     "NoSuchRun",
     "NodeFailed",
     "NotHappened",
@@ -57,6 +59,8 @@ __all__ = [
     "SessionLost",
     "StepFailed",
     "StorageError",
+    "StoreFull",
+    "TooLate",
     "Unreachable",
     "Unsupported",
     "WaitTimeout",
@@ -90,25 +94,26 @@ class NotHappened(QuorateError):
 
     @property
     def holders(self) -> list[Any]:
-        """A :class:`Claim` for each holder of a lock that was not granted, at most 100. Empty for other causes."""
-        holders: list[Any] = _holders.get(self, []) if type(self) is NotHappened else vars(self).get("holders", [])
-        return holders
-
-    @holders.setter
-    def holders(self, holders: list[Any]) -> None:
-        if type(self) is NotHappened:
-            _holders[self] = holders
-        else:  # a program's subclass may have its own attribute of this name
-            vars(self)["holders"] = holders
-
-    def __reduce__(self) -> str | tuple[Any, ...]:
-        if type(self) is NotHappened and self.holders:
-            return NotHappened, self.args, {**vars(self), "holders": self.holders}
-        return super().__reduce__()
+        """Empty, except in a :class:`LockBusy`."""
+        return []
 
 
-_holders: WeakKeyDictionary[NotHappened, list[Any]] = WeakKeyDictionary()
-"""Claims stay out of ``vars(error)``, which programs log as JSON. A slot would forbid a second base such as OSError."""
+class LockBusy(NotHappened):
+    """A lock, a permit or a leadership was not granted in time, because others hold it."""
+
+    __slots__ = ("_holders",)  # claims stay out of vars(error), which programs log as JSON
+
+    def __init__(self, message: str, *, holders: Iterable[Any] = ()) -> None:
+        super().__init__(message)
+        self._holders = list(holders)
+
+    @property
+    def holders(self) -> list[Any]:
+        """A :class:`Claim` for each holder, at most 100."""
+        return self._holders
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), self.args, {**vars(self), "_holders": self._holders}
 
 
 class NotLeader(NotHappened):
@@ -126,7 +131,9 @@ class NoQuorum(NotHappened):
 class Overloaded(NotHappened):
     """A queue is full, or a call could not have finished in time. Try again after a pause."""
 
-    _is_too_late = False  # a worker has refused a call by its estimate
+
+class TooLate(Overloaded):
+    """A worker has not started a call, because it estimates that the call could not finish within its timeout."""
 
 
 class Rejected(NotHappened):
@@ -140,14 +147,9 @@ class AccessDenied(NotHappened):
 class Unsupported(NotHappened):
     """This backend, or a member with an older version, cannot do what was asked. Nothing was changed."""
 
-    _is_permanent = False  # true if no upgrade of a member or worker would help
 
-
-def never_supported(message: str) -> Unsupported:
-    """Return the error for a request that this kind of backend or store cannot serve, whatever its version is."""
-    error = Unsupported(message)
-    error._is_permanent = True
-    return error
+class NeverSupported(Unsupported):
+    """This kind of backend or store cannot do what was asked, so no upgrade would help."""
 
 
 class Moved(NotHappened):
@@ -215,10 +217,13 @@ class InvalidArgument(QuorateError, ValueError):
 class LimitExceeded(QuorateError):
     """The request is above a limit of the cluster, or above a fixed one in :mod:`quorate.limits`."""
 
-    _is_about_size = True
-    """False if a cluster has named a limit that a full store does not explain."""
-    _is_temporary = False
-    """True if the cluster has no room at present, so that the same request may succeed later."""
+
+class NoRoom(LimitExceeded):
+    """Something that all requests share is used up, such as the sessions. The same request may succeed later."""
+
+
+class StoreFull(NoRoom):
+    """The store has reached its limit for keys or bytes, or a client its share. Deletes still work."""
 
 
 class ConfigError(QuorateError):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import pickle
 
 import pytest
@@ -13,6 +14,11 @@ TREE = {
     "NotLeader": "NotHappened",
     "NoQuorum": "NotHappened",
     "Overloaded": "NotHappened",
+    "TooLate": "Overloaded",
+    "LockBusy": "NotHappened",
+    "NeverSupported": "Unsupported",
+    "NoRoom": "LimitExceeded",
+    "StoreFull": "NoRoom",
     "Rejected": "NotHappened",
     "AccessDenied": "NotHappened",
     "Unsupported": "NotHappened",
@@ -61,18 +67,32 @@ def test_errors_have_attributes() -> None:
 
 def test_holders_survive_pickling_but_stay_out_of_vars() -> None:
     with quorate.local() as client, client.semaphore("lock", 1).acquire():
-        with pytest.raises(quorate.NotHappened) as refused, client.semaphore("lock", 1).acquire(timeout=0):
+        with pytest.raises(quorate.LockBusy) as refused, client.semaphore("lock", 1).acquire(timeout=0):
             pass
         holders = client.semaphore("lock", 1).holders()
     for error in refused.value, pickle.loads(pickle.dumps(refused.value)):
         assert ([claim.token for claim in error.holders], vars(error)) == ([holders[0].token], {})
 
 
-def test_subclass_of_a_program_may_have_its_own_holders() -> None:
-    class Busy(quorate.NotHappened, TimeoutError):
-        pass
+def test_other_errors_name_no_holders() -> None:
+    assert quorate.NoQuorum().holders == []
 
-    error = Busy()
-    assert (error.holders, vars(error)) == ([], {})
-    error.holders = ["anna"]
-    assert (error.holders, vars(error)) == (["anna"], {"holders": ["anna"]})
+
+def test_no_error_says_both_that_it_happened_and_that_it_did_not() -> None:
+    importlib.import_module("quorate.app")
+
+    def descendants(cls: type) -> set[type]:
+        return {cls}.union(*map(descendants, cls.__subclasses__()))
+
+    assert not descendants(quorate.NotHappened) & descendants(quorate.Indeterminate)
+
+
+def test_full_store_and_a_large_request_have_different_classes() -> None:
+    with quorate.local() as client:
+        client.set_limits(keys=1)
+        client.put("a", b"")
+        with pytest.raises(quorate.StoreFull):
+            client.put("b", b"")
+        with pytest.raises(quorate.LimitExceeded) as too_large:
+            client.put("a", bytes(2 << 20))
+        assert not isinstance(too_large.value, quorate.NoRoom)

@@ -198,6 +198,6 @@ def test_refusal_lists_all_holders(client: Any) -> None:
         tokens = [stack.enter_context(pool.acquire()).token for _ in range(5)]
         with pytest.raises(quorate.NotHappened) as refused:
             pool.acquire(timeout=0)
-    assert type(refused.value) is quorate.NotHappened
+    assert type(refused.value) is quorate.LockBusy
     assert [holder.token for holder in pickle.loads(pickle.dumps(refused.value)).holders] == tokens
     assert quorate.NoQuorum("no majority").holders == []

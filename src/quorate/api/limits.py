@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from quorate.client.backend import Backend
 from quorate.client.flow import Flow, Pause
 from quorate.client.outcomes import checked
-from quorate.errors import InvalidArgument, RequestTimeout, Unsupported, never_supported
+from quorate.errors import InvalidArgument, NeverSupported, RequestTimeout, Unsupported
 from quorate.store import commands
 from quorate.store.commands import limit_range
 from quorate.store.views import Limit, Status
@@ -72,6 +72,6 @@ def write(backend: Backend, values: Mapping[str, int], timeout: float) -> Flow[N
 def _check(backend: Backend) -> None:
     service = backend.capabilities.service
     if service != "quorate":
-        raise never_supported(
+        raise NeverSupported(
             f"these are limits of Quorate's own store; those of {service} are set in its configuration"
         )

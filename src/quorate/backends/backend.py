@@ -23,7 +23,7 @@ from quorate.client.background import BackgroundLoop
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Flow
 from quorate.engine.slot import Slot
-from quorate.errors import never_supported
+from quorate.errors import NeverSupported
 
 __all__ = ["ServiceBackend"]
 
@@ -121,7 +121,7 @@ class ServiceBackend:
         return None
 
     def _refuse_membership(self, *arguments: Any, **options: Any) -> NoReturn:
-        raise never_supported(f"the members of {self._link.shown} are managed with its own tools")
+        raise NeverSupported(f"the members of {self._link.shown} are managed with its own tools")
 
     members = change = transfer = _refuse_membership
 

@@ -78,12 +78,10 @@ class OwnedKeys[Key: (str, bytes)]:
                 return
             self._listed_revision = revision
             self._futile_at.append(time.monotonic())
-        error = LimitExceeded(
+        raise LimitExceeded(
             f"the session is full with {len(self._sizes):,} keys and locks: {self._bound.describe()}. Delete or "
             f"release some, spread them over several sessions or clients, or {self._bound.how_to_raise}"
         )
-        error._is_about_size = False
-        raise error
 
     def remove(self, names: Iterable[Key]) -> None:
         """Stop counting keys that the session certainly does not own."""

@@ -19,7 +19,7 @@ from quorate.backends.sessions import Sessions
 from quorate.client.backend import Events
 from quorate.client.flow import Flow
 from quorate.engine.slot import Turn
-from quorate.errors import RequestTimeout, never_supported
+from quorate.errors import NeverSupported, RequestTimeout
 
 __all__ = ["Watches"]
 
@@ -149,7 +149,7 @@ class Watches:
     def _follow(self, session: Session, target: _Target, after: int) -> Mirror:
         start, end, is_permit, _ = target
         if is_permit and end != start + b"\0":
-            raise never_supported("the permits of a range cannot be watched here; watch them one by one")
+            raise NeverSupported("the permits of a range cannot be watched here; watch them one by one")
         with self._turn.taken(self._link.check_open):
             if (mirror := self._live_mirror(target)) is not None:
                 return mirror

@@ -13,7 +13,7 @@ from quorate.backends.service import LAST_SECONDS, RESERVED_SECONDS, KeyReserved
 from quorate.backends.sessions import Sessions
 from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow, Pause
-from quorate.errors import Indeterminate, LimitExceeded, NotHappened, QuorateError, SessionLost, never_supported
+from quorate.errors import Indeterminate, LimitExceeded, NeverSupported, NotHappened, QuorateError, SessionLost
 from quorate.store.commands import has_ttl
 from quorate.store.views import Result
 
@@ -37,7 +37,7 @@ class Writes:
     def write(self, command: bytes, timeout: float, client_session: ClientSession | None = None) -> Flow[Result]:
         self._link.check_open()
         if has_ttl(command):
-            raise never_supported(
+            raise NeverSupported(
                 "cannot write a key with a ttl on this backend; use Quorate's own nodes, or a key of a session"
             )
         sessions = self._sessions

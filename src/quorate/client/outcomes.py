@@ -17,11 +17,13 @@ from quorate.errors import (
     InvalidArgument,
     LimitExceeded,
     LockLost,
+    NoRoom,
     NotHappened,
     Overloaded,
     QuorateError,
     Rejected,
     SessionLost,
+    StoreFull,
 )
 from quorate.store.views import Limit, PermitKind, Result, Status
 
@@ -135,28 +137,28 @@ def error_of(result: Result) -> QuorateError | None:
 
 
 def _limit(result: Result) -> LimitExceeded:
-    error = _describe_limit(result)
-    error._is_about_size = result.number in (Limit.KEYS, Limit.STORE_BYTES, Limit.CLIENT_BYTES)
-    error._is_temporary = result.number in _SHARED_LIMITS
-    if error._is_about_size:
-        error.args = (f"{error}. If `quorate app status` shows that an app's history takes the room, {HISTORY_ADVICE}",)
-    return error
+    text = _describe_limit(result)
+    if result.number in (Limit.KEYS, Limit.STORE_BYTES, Limit.CLIENT_BYTES):
+        return StoreFull(
+            f"{text}. If `quorate app status` shows that an app's history takes the room, {HISTORY_ADVICE}"
+        )
+    return NoRoom(text) if result.number in _SHARED_LIMITS else LimitExceeded(text)
 
 
-def _describe_limit(result: Result) -> LimitExceeded:
+def _describe_limit(result: Result) -> str:
     try:
         limit = Limit(result.number)
     except ValueError:  # of a newer cluster
-        return LimitExceeded(f"limit number {result.number} of the cluster exceeded")
+        return f"limit number {result.number} of the cluster exceeded"
     advice = _ADVICE.get(limit)
     if limit in (Limit.CLIENT_SESSIONS, Limit.CLIENT_PERMITS, Limit.CLIENT_BYTES):
         # A long session does not keep the name for a retry.
         name = f" by client {result.body.decode(errors='replace')!r}" if result.body else ""
-        return LimitExceeded(
+        return (
             f"cluster limit {limit.name} exceeded{name}; {advice}, or let an operator raise the limit: "
             f"quorate limits {limit.name.lower()}=NUMBER (quorate limits --clients shows what each client uses)"
         )
-    return LimitExceeded(
+    return (
         f"cluster limit {limit.name} exceeded{'; ' + advice if advice else ''} (`quorate limits` shows and changes "
         "the limits)"
     )

@@ -18,6 +18,7 @@ from quorate.errors import (
     LimitExceeded,
     QuorateError,
     Rejected,
+    StoreFull,
     Unreachable,
     Unsupported,
 )
@@ -57,7 +58,7 @@ _REFUSALS: Final[dict[str, type[QuorateError]]] = {
     "40P01": Unreachable,  # deadlock
     "42": ConfigError,  # no such table or function
     "42501": AccessDenied,
-    "53100": LimitExceeded,  # disk full
+    "53100": StoreFull,  # disk full
     "54": LimitExceeded,
     "55": Unreachable,  # lock timeout
     "55000": NotReady,
@@ -189,11 +190,8 @@ class Database:
                 grants = "; ".join(f"GRANT {right} IN SCHEMA {{schema}} TO the role" for right in rights)
                 reason += self.expand(f"; have the owner of the tables run: {grants}")
             if kind is not None and (error.severity_en == "ERROR" or not may_have_committed):
-                verdict = "is full" if code == "53100" else "refused the request"
-                refusal = kind(f"{self._subject} {verdict}: {reason}")
-                if isinstance(refusal, LimitExceeded):
-                    refusal._is_temporary = code == "53100"
-                return refusal
+                verdict = "is full" if kind is StoreFull else "refused the request"
+                return kind(f"{self._subject} {verdict}: {reason}")
         return self._outage_error(reason or type(error).__name__, may_have_committed)
 
     def _outage_error(self, reason: str, may_have_committed: bool) -> QuorateError:

@@ -8,7 +8,7 @@ from typing import Final
 
 from quorate.client.flow import Flow
 from quorate.client.outcomes import checked
-from quorate.errors import InvalidArgument, NotHappened, QuorateError, Rejected
+from quorate.errors import InvalidArgument, LockBusy, QuorateError, Rejected
 from quorate.limits import LABEL_BYTES_MAX
 from quorate.recipes.context import RecipeContext, TaskRunner
 from quorate.recipes.options import PermitOptions
@@ -79,9 +79,7 @@ def refusal(options: PermitOptions) -> Flow[QuorateError]:
     except QuorateError:
         holders = []  # no node can answer, which is the reason
     named = "; ".join(map(str, holders[:NAMED_MAX]))
-    error = NotHappened(f"{options.label} was not granted in time{f': {named}' if named else ''}")
-    error.holders = holders
-    return error
+    return LockBusy(f"{options.label} was not granted in time{f': {named}' if named else ''}", holders=holders)
 
 
 def force_release(options: PermitOptions, reason: str, token: int | None, timeout: float | None) -> Flow[int]:

@@ -21,7 +21,15 @@ from dataclasses import dataclass, field
 from typing import Any, Final, final
 
 from quorate.client.flow import Flow
-from quorate.errors import Indeterminate, LimitExceeded, NotHappened, Overloaded, QuorateError, RequestTimeout
+from quorate.errors import (
+    Indeterminate,
+    LimitExceeded,
+    NotHappened,
+    Overloaded,
+    QuorateError,
+    RequestTimeout,
+    StoreFull,
+)
 from quorate.recipes.names import new_token
 from quorate.replicated import records
 from quorate.replicated.hosts import Host
@@ -234,7 +242,7 @@ class Sender:
         self.fail(self.take(key), error)
 
     def _handle_limit(self, batch: _Batch, futures: list[Any], error: LimitExceeded) -> None:
-        if not error._is_about_size and len(futures) > 1:  # the cluster may have a lower limit for values
+        if not isinstance(error, StoreFull) and len(futures) > 1:  # the cluster may have a lower limit for values
             middle = len(futures) // 2
             with self._lock:
                 for half in (slice(middle, None), slice(middle)):
@@ -242,5 +250,5 @@ class Sender:
                     self._queued.appendleft(part)
             return
         self.fail(futures, error)
-        if error._is_about_size:
+        if isinstance(error, StoreFull):
             self._on_full()

@@ -13,7 +13,7 @@ import xxhash
 from quorate.client.flow import Flow
 from quorate.client.keys import Key, prefix_end
 from quorate.client.outcomes import checked
-from quorate.errors import LimitExceeded, QuorateError, Rejected, ReplicaStopped, Unsupported, never_supported
+from quorate.errors import LimitExceeded, NeverSupported, QuorateError, Rejected, ReplicaStopped, StoreFull, Unsupported
 from quorate.recipes.context import RecipeContext
 from quorate.recipes.names import Name, new_token
 from quorate.replicated import records
@@ -75,7 +75,7 @@ class Storage:
     def open(self, encoding: str) -> Flow[None]:
         """Find the object, or create it."""
         if self.backend.capabilities.watch != "every":
-            raise never_supported(
+            raise NeverSupported(
                 f"replicated objects need watches that report every change, which {self.backend.capabilities.service} "
                 "does not have; use Quorate's nodes, PostgreSQL or etcd"
             )
@@ -193,7 +193,7 @@ class Storage:
                 if not (yield from self._put_if(conditions, key, data[offset : offset + size])):
                     return
             except LimitExceeded as error:
-                if error._is_about_size or size == 1:
+                if isinstance(error, StoreFull) or size == 1:
                     now = yield from self.backend.barrier(self.timeout)
                     yield from self._remove(prefix, key, now, is_writer)  # others need the reserve too
                     raise

@@ -60,8 +60,10 @@ def _expect(actual: object, expected: object) -> None:
 async def _outcome(commit: Awaitable[int]) -> str:
     try:
         await commit
-    except (Moved, LimitExceeded) as error:
-        return type(error).__name__
+    except Moved:
+        return "Moved"
+    except LimitExceeded:
+        return "LimitExceeded"
     return "stored"
 
 

@@ -8,7 +8,7 @@ import pytest
 
 import quorate.app as q
 from app.support.fault_rig import PATIENCE, Gate, rigged
-from quorate import CallFailed, Indeterminate, NotHappened, Overloaded
+from quorate import CallFailed, Indeterminate, NotHappened, Overloaded, TooLate
 from quorate.app.core.records.failures import decode_error, encode_error
 from quorate.app.model.extensions import outcome_of
 from quorate.app.runtime import mailbox
@@ -74,7 +74,7 @@ async def test_refusal_is_only_overloaded_and_is_not_retried(rig, refusals, meth
     assert [type(error) for error in refusals] == [Overloaded]
     message = encode_error(1, refusals[0])
     assert msgspec.structs.astuple(message)[:4] == (1, "Overloaded", str(refusals[0]), "")  # as older callers read it
-    assert type(decode_error(message)) is Overloaded
+    assert type(decode_error(message)) is TooLate
 
 
 @rigged

@@ -55,6 +55,7 @@ from quorate.errors import (
     Overloaded,
     QuorateError,
     RequestTimeout,
+    TooLate,
     Unreachable,
 )
 
@@ -218,7 +219,7 @@ class Caller(BaseCaller):
             outgoing.call = copy.copy(outgoing.call)
             return
         # Other requests than starts may be refused for a lasting reason, such as too many unread signals.
-        is_crowded_out = isinstance(error, Overloaded) and (error._is_too_late or outgoing.method.name == "start")
+        is_crowded_out = isinstance(error, Overloaded if outgoing.method.name == "start" else TooLate)
         if is_from_outage or (is_crowded_out and self._is_in_burst(outgoing)):
             outgoing.refusal = outgoing.refusal if isinstance(outgoing.refusal, Indeterminate) else error
         elif not (outgoing.refusal and isinstance(error, Overloaded) and outgoing.call.seconds < 2 * MOVED_SECONDS):
@@ -288,7 +289,7 @@ class Caller(BaseCaller):
         declared = self._extensions.exceptions.restore(error) if isinstance(error, CallFailed) else None
         if declared is not None:
             raise declared from error
-        if isinstance(error, Overloaded) and error._is_too_late:
+        if isinstance(error, TooLate):
             raise error from None
         raise error
 

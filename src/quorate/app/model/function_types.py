@@ -23,18 +23,6 @@ __all__ = ["FunctionTypes"]
 _log = logging.getLogger("quorate.app")
 
 
-class _MissingAttribute(ConfigError, AttributeError):
-    """An annotation uses an attribute that does not exist. Programs may catch this by either base class."""
-
-
-class _MissingName(ConfigError, NameError):
-    """An annotation uses a name that does not exist. Programs may catch this by either base class."""
-
-
-# Give both classes the public name, because programs compare ``CallFailed.type`` and ``StepFailed.type`` with it.
-_MissingAttribute.__name__ = _MissingName.__name__ = ConfigError.__name__
-
-
 @final
 class FunctionTypes:
     """The resolved annotations of a function, with their decoders. Raises ConfigError if a type has no decoder.
@@ -141,12 +129,12 @@ class FunctionTypes:
 def _unusable(shown: str, error: Exception) -> ConfigError:
     problem = f"{shown} cannot be called from other processes"
     if isinstance(error, AttributeError):
-        return _MissingAttribute(
+        return ConfigError(
             f"{problem}, because an annotation cannot be resolved: {error}. If the cause is a circular import, move "
             "the class to a module that does not import this one, or pass an id instead of the object"
         )
     if isinstance(error, NameError):
-        return _MissingName(
+        return ConfigError(
             f"{problem}: {error}. Define or import the type earlier, at the top level of a module, and not under "
             "TYPE_CHECKING"
         )

@@ -44,7 +44,7 @@ from quorate.app.stores.reserve import commit_with_reserve
 from quorate.app.transport.stamps import BLANK_STAMP
 from quorate.backends.service import KeyReserved, NoSpace
 from quorate.client.backend import ClientSession
-from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected, SessionLost, Unsupported
+from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected, SessionLost, StoreFull, Unsupported
 
 __all__ = ["Membership", "check_declarations"]
 
@@ -325,9 +325,7 @@ class Membership:
         row = op.put(STAMPS + self.worker.name, stamp, owned=True)
         try:
             await commit_with_reserve(self._client.transaction().then(row), session=self._row_session)
-        except (NoSpace, LimitExceeded) as error:
-            if isinstance(error, LimitExceeded) and not error._is_about_size:
-                raise
+        except NoSpace, StoreFull:
             return None
         return self.worker.name
 

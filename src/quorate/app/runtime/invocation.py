@@ -12,7 +12,7 @@ from quorate.app.model.context import Runtime
 from quorate.app.model.extensions import CallInfo, Proceed
 from quorate.app.model.functions import resolve
 from quorate.app.state.view import StateView
-from quorate.errors import Overloaded, QuorateError
+from quorate.errors import Overloaded, QuorateError, TooLate
 
 __all__ = ["Hold", "Holder", "InternalCall", "Invocation", "Refused"]
 
@@ -27,9 +27,7 @@ class Invocation(BaseInvocation):
 
     def overloaded(self, key: object, reason: str) -> Overloaded:
         """Return the error for not starting the invocation."""
-        error = Overloaded(f"{key}: {self.name}() was not started, because it could not finish in time: {reason}")
-        error._is_too_late = True
-        return error
+        return TooLate(f"{key}: {self.name}() was not started, because it could not finish in time: {reason}")
 
     def around(self, proceed: Proceed) -> Awaitable[Any]:
         """Run the user's code inside the app's middleware."""

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from quorate.api.aio_client import Client, Transaction
 from quorate.api.core import Committed
 from quorate.client.native import NativeBackend
-from quorate.errors import LimitExceeded
+from quorate.errors import LimitExceeded, StoreFull
 from quorate.store.views import Limit
 
 __all__ = ["StoreUsage", "client_name", "commit_with_reserve", "read_usage", "warn_full", "with_reserve"]
@@ -63,9 +63,7 @@ async def with_reserve[T](commit: Callable[[bool], Awaitable[T]]) -> T:
     """Call ``commit(False)``. If the store is full, call ``commit(True)``, which has to use the reserve."""
     try:
         return await commit(False)
-    except LimitExceeded as full:
-        if not full._is_about_size:
-            raise
+    except StoreFull as full:
         committed = await commit(True)
         warn_full(full)
         return committed

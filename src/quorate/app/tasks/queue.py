@@ -25,7 +25,7 @@ from quorate.app.tasks.counting.offline import MeasureOutboxAt, count_without_wo
 from quorate.app.tasks.dispatch.messenger import ask_worker
 from quorate.app.tasks.dispatch.roster import counters_of, pause_name
 from quorate.app.tasks.programs import ProgramEntry, Programs
-from quorate.errors import ConfigError, InvalidArgument, never_supported
+from quorate.errors import ConfigError, InvalidArgument, NeverSupported
 
 __all__ = [
     "DEFAULT_QUEUE", "TaskQueue", "check_queue_name", "parse_behind", "select_queues", "store_pause",
@@ -130,7 +130,7 @@ class TaskQueue:
         table = connection.watcher.table
         names = set(self._task_names.values())
         if any(task in names and offer.task is None for task, offer in table.offers()):
-            raise never_supported(
+            raise NeverSupported(
                 f"the queue {self.name} needs a store with indexes: give it the methods of q.IndexStore"
             )
         return connection

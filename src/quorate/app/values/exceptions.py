@@ -40,6 +40,8 @@ from quorate.errors import (
     CallFailed,
     ConfigError,
     LimitExceeded,
+    NeverSupported,
+    NoRoom,
     Overloaded,
     QuorateError,
     RequestTimeout,
@@ -111,7 +113,7 @@ def is_outage_or_refusal(error: BaseException) -> bool:
         return all(map(is_outage_or_refusal, members))
     if not (is_transient(error) or isinstance(error, (AccessDenied, Unsupported, LimitExceeded))):
         return False
-    if isinstance(error, Unsupported) and error._is_permanent:
+    if isinstance(error, NeverSupported):
         return False
     # An error from a store is an outage even if the store is a custom one, whose traceback ends in user code.
     if isinstance(error, QuorateError) and error._is_from_store:
@@ -126,7 +128,7 @@ def is_outage_or_refusal(error: BaseException) -> bool:
         return isinstance(error, Overloaded) or not isinstance(error, (RequestTimeout, LimitExceeded))
     if isinstance(error, AccessDenied):  # the app's own requests wait for an operator, but not those of a client
         return any(name.startswith("quorate.app.") for name in own_modules)
-    return error._is_temporary if isinstance(error, LimitExceeded) else True
+    return isinstance(error, NoRoom) or not isinstance(error, LimitExceeded)
 
 
 @final

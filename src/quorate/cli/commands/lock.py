@@ -32,7 +32,7 @@ from quorate.cli.processes.supervisor import Supervisor
 from quorate.client.flow import run, seconds
 from quorate.client.keys import name_of
 from quorate.client.urls import VARIABLE
-from quorate.errors import InvalidArgument, NotHappened, QuorateError, Rejected, SessionLost
+from quorate.errors import InvalidArgument, LockBusy, NotHappened, QuorateError, Rejected, SessionLost
 from quorate.recipes.endless import LONG_SECONDS, wait_limit
 from quorate.recipes.inspection import Claim, claims
 from quorate.recipes.options import lease_of
@@ -365,7 +365,7 @@ def elect(name: str, command: tuple[str, ...], value: str | None, full_lease: bo
         try:
             term = election.campaign(candidate, timeout=timeout)
         except NotHappened as error:
-            if type(error) is NotHappened:  # another process leads
+            if type(error) in (LockBusy, NotHappened):  # no outage, so the campaign can be repeated
                 return None
             raise
         return Held(term.token, lambda: term.remaining, term.resign)

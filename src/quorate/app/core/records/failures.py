@@ -9,7 +9,7 @@ import msgspec
 from quorate import errors
 from quorate.app.core.records.slots import Claim
 from quorate.app.core.records.wire import Failure
-from quorate.errors import CallFailed, Moved, Overloaded, QuorateError
+from quorate.errors import CallFailed, Moved, Overloaded, QuorateError, TooLate
 
 __all__ = ["ENCODING_ERRORS", "MovedTo", "RecentCalls", "decode_error", "encode_error"]
 
@@ -62,7 +62,7 @@ def encode_error(id: int, error: QuorateError) -> Failure:
     if isinstance(error, MovedTo):
         return Failure(id, "Moved", message, worker=error.claim.worker, epoch=error.claim.epoch)
     if isinstance(error, Overloaded):
-        return Failure(id, "Overloaded", message, is_too_late=error._is_too_late)
+        return Failure(id, "Overloaded", message, is_too_late=isinstance(error, TooLate))
     subclass = next((name for name, cls in _SUBCLASSES.items() if isinstance(error, cls)), "")
     return Failure(id, next(_NAMES[cls] for cls in type(error).__mro__ if cls in _NAMES), message, subclass)
 
@@ -77,9 +77,7 @@ def decode_error(failure: Failure) -> QuorateError:
     if failure.worker:
         return MovedTo(failure.message, Claim(failure.worker, 0, failure.epoch))
     if failure.is_too_late:
-        refusal = Overloaded(failure.message)
-        refusal._is_too_late = True
-        return refusal
+        return TooLate(failure.message)
     if failure.error in _CLASSES:
         return _SUBCLASSES.get(failure.raised, _CLASSES[failure.error])(failure.message)
     error = CallFailed(failure.message, type=failure.raised, text=failure.text)

@@ -46,7 +46,7 @@ from quorate.app.tasks.children.settings import ChildState
 from quorate.app.tasks.intake.enqueuing import enqueue_through
 from quorate.app.values.exceptions import free_locals, is_outage_or_refusal
 from quorate.app.values.tracebacks import format_traceback
-from quorate.errors import CallFailed, ConfigError, NotHappened
+from quorate.errors import CallFailed, ConfigError, LockBusy, NotHappened
 
 __all__ = ["LOG_RECORD_BYTES_MAX", "AttemptOutcome", "AttemptRequest", "ChildSettings", "serve", "was_interrupted"]
 
@@ -301,8 +301,8 @@ def _call(function: Callable[[], Any]) -> Any:
 
 
 def _is_prevented(error: BaseException) -> bool:
-    """Return whether an error uses up no attempt. A lock that is not granted does, as programs rely on."""
-    if type(error) is NotHappened and not error._is_from_store:
+    """Return whether an error uses up no attempt. A wait for a lock or a barrier that times out does."""
+    if isinstance(error, LockBusy) or (type(error) is NotHappened and not error._is_from_store):
         return False
     return is_outage_or_refusal(error)
 

@@ -16,7 +16,7 @@ from typing import Final, final
 from quorate.app.runtime.environment import Environment
 from quorate.app.stores.reserve import StoreUsage
 from quorate.client.outcomes import HISTORY_ADVICE
-from quorate.errors import LimitExceeded, QuorateError
+from quorate.errors import NoRoom, QuorateError
 from quorate.store.views import Limit
 
 __all__ = ["Headroom"]
@@ -82,7 +82,7 @@ class Headroom:
             await asyncio.wait([self._sampling])
             limit = self._find_exceeded(is_relayed=is_relayed)
         if limit is not None:
-            raise LimitExceeded(
+            raise NoRoom(
                 f"the remaining room under the cluster limit {limit.name} is kept for the results of waiting tasks: "
                 f"let them end, raise it with `quorate limits`, or {HISTORY_ADVICE}"
             )

@@ -33,7 +33,7 @@ from quorate.app.placement.table import HAS_INCOMING, SECRET, WORKERS, Table
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
-from quorate.errors import LimitExceeded, QuorateError, never_supported
+from quorate.errors import LimitExceeded, NeverSupported, QuorateError
 from quorate.store import commands
 
 __all__ = [
@@ -185,7 +185,7 @@ def _allow_incoming_rows(core: Core, task: str, timeout: float | None) -> Flow[N
     for row in (yield from core.range("", "", WORKERS, 1, "linearizable", timeout)):
         table.put(row.key, row.value, row.create_revision, row.mod_revision, row.session)
     if any(name == task and offer.task is None for name, offer in table.offers()):
-        raise never_supported(f"{task}.enqueue() needs a store with indexes: give it the methods of q.IndexStore")
+        raise NeverSupported(f"{task}.enqueue() needs a store with indexes: give it the methods of q.IndexStore")
     # Commands recognize an app by its secret, which does not exist if no worker has ever run.
     secret = op.put(SECRET, os.urandom(32)).part(core.prefix)
     yield from core.transact([op.missing(SECRET).encoded(core.prefix)], [secret], [], timeout)
