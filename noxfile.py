@@ -272,7 +272,9 @@ def portable(session: nox.Session) -> None:
     session.env["QUORATE_PORTABLE"] = "1"
     with copy_of_tree(session, "release"):
         run_as_new_user(session)
-        session.run(".venv/bin/python", "-I", "-c", "from quorate._system import USES_LINUX; assert not USES_LINUX")
+        session.run(
+            ".venv/bin/python", "-I", "-c", "from quorate._process.system import USES_LINUX; assert not USES_LINUX"
+        )
 
 
 @nox.session

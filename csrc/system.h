@@ -1,4 +1,4 @@
-/* What differs between operating systems, for all native code. quorate/_system.py does the same for Python.
+/* What differs between operating systems, for all native code. quorate/_process/system.py does the same for Python.
  *
  * Linux has its own calls for many jobs, and every other system gets a fallback from POSIX. QUORATE_PORTABLE selects
  * these fallbacks on Linux too, so that the tests can run them. The lines under __APPLE__ cannot run there, so they are

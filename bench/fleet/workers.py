@@ -12,7 +12,7 @@ from typing import Any
 
 from fleet.meter import Cost
 from fleet.program import PATIENCE, app, receive, serve, task
-from quorate.app.core.batches import in_batches
+from quorate.app.common.batches import in_batches
 from quorate.app.indexes.builds import watched_builds
 from quorate.app.placement.table import PLANS
 from quorate.ring import SlotMap

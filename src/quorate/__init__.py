@@ -12,7 +12,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any, Final
 
-from quorate._fork_delay import lazy_import as _lazy_import
+from quorate._process.fork_delay import lazy_import as _lazy_import
 from quorate.errors import (
     AccessDenied,
     CallCycle,

@@ -9,8 +9,8 @@ import os
 import signal
 import sys
 
-from quorate._inherited import reset_process
-from quorate._process_one import leave_process_one
+from quorate._process.inherited import reset_process
+from quorate._process.process_one import leave_process_one
 
 __all__ = ["main"]
 

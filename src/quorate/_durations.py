@@ -8,7 +8,7 @@ from typing import Final
 
 import durationpy
 
-from quorate._fork_delay import lazy_import
+from quorate._process.fork_delay import lazy_import
 
 __all__ = ["format_duration", "parse_duration"]
 

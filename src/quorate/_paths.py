@@ -1,7 +1,7 @@
 """Pins paths, so that they keep their meaning after ``chdir()``, or after a deployment has removed an old release.
 
 A node restarts, a client reconnects, and a forked child opens its files again, long after the program has named them.
-Imports only ``_system``.
+Imports only ``_process``.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 from typing import Final, final
 
-from quorate._system import SOCKET_PATH_BYTES_MAX
+from quorate._process.system import SOCKET_PATH_BYTES_MAX
 
 __all__ = ["PinnedFile", "absolute_if_exists", "pin_address", "real_directory", "real_socket"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cache
 
-from quorate._fork_delay import lazy_import
+from quorate._process.fork_delay import lazy_import
 from quorate.errors import InvalidArgument, QuorateError
 
 __all__ = ["check_switch", "parse_boolean", "refuse_boolean"]

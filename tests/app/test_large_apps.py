@@ -115,7 +115,7 @@ async def test_outage_of_the_store_logs_one_line_for_all_components(monkeypatch,
         asked.add(tuple(start.split(b"/")[:2]))
         raise NoQuorum("no leader")
 
-    monkeypatch.setattr("quorate.app.core.repeats.QUIET_SECONDS", 3600)
+    monkeypatch.setattr("quorate.app.common.repeats.QUIET_SECONDS", 3600)
     app, _ = large_app(20)
     async with quorate.aio.local() as client, contextlib.AsyncExitStack() as stack:
         with monkeypatch.context() as patch:

@@ -54,7 +54,7 @@ def application(request, respond):
 RESUMING_SITE = """
 import os, sys, threading
 from concurrent.futures import ThreadPoolExecutor
-from quorate._forks import after_fork, resume_in_child
+from quorate._process.forks import after_fork, resume_in_child
 
 def start_thread():
     threading.Thread(target=threading.Event().wait, name="resumed", daemon=True).start()
@@ -83,7 +83,7 @@ inherited = set(threading.enumerate())
 """
 WARNING_SITE = """
 import ctypes, os, sys, threading, uwsgi
-import quorate._forks
+import quorate._process.forks
 
 application = print
 sys.setswitchinterval(1000)  # so that the thread is idle when start() returns

@@ -162,7 +162,9 @@ def test_killed_process_changes_no_members_and_does_not_count_as_a_successor(tri
 
 
 def test_sibling_is_a_living_process_with_the_same_parent_and_command():
-    program = "from quorate._system import *\nwhile input(): print([*map(list, find_siblings().items())], flush=True)"
+    program = (
+        "from quorate._process.system import *\nwhile input(): print([*map(list, find_siblings().items())], flush=True)"
+    )
 
     def start(*arguments):
         command = [sys.executable, "-c", program, *arguments]

@@ -43,7 +43,7 @@ ctypes.memmove(start, (b"uWSGI worker %d" % uwsgi.worker_id()).ljust(end - start
 """What --auto-procname does in uWSGI's own executable. Under pyuwsgi, it changes only a copy of the command line."""
 SIBLINGS = """
 from pathlib import Path
-from quorate._system import find_siblings
+from quorate._process.system import find_siblings
 
 def application(request, respond):
     respond("200 OK", [])

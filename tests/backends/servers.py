@@ -35,7 +35,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from quorate._system import die_with_parent
+from quorate._process.system import die_with_parent
 
 PATIENCE = 60.0
 """Seconds to wait for a cluster. A busy machine needs several for three Java processes."""

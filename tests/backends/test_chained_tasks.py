@@ -8,7 +8,7 @@ import pytest
 from app.support.django_project import new_project
 from app.support.event_loop import in_event_loop
 from backends.hosting import DJANGO_SETTINGS, Site, eventually
-from quorate.app.core.durations import CALL_TIMEOUT
+from quorate.app.common.durations import CALL_TIMEOUT
 
 STARTS = ("enqueue", "enqueue_many", "start", "execute", "long_timeout", "own_loop", "refresh")
 """The endings of the requests that start a task."""

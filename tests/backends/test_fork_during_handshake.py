@@ -10,14 +10,14 @@ import pytest
 
 from backends.servers import Tls
 from polling import until
-from quorate import _fork_delay as fork_delay
+from quorate._process import fork_delay
 from quorate.engine.handshakes import start_tls
 
 SCHEMES = ["etcd", "consul", "zookeeper", "postgresql"]
 PROGRAM = r"""
 import os, socket, sys, threading, time, types
 import quorate
-from quorate import _fork_delay as fork_delay
+from quorate._process import fork_delay
 
 url, paused_call = sys.argv[1:]
 is_paused, fork_has_waited = threading.Event(), threading.Event()

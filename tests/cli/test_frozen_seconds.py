@@ -6,7 +6,7 @@ import pytest
 
 import quorate.app as q
 from quorate import InvalidArgument
-from quorate.app.core.durations import FOREVER_SECONDS
+from quorate.app.common.durations import FOREVER_SECONDS
 from quorate.app.core.records.processes import FROZEN_SECONDS
 from quorate.app.django.management.commands import quorate_worker
 from quorate.cli.commands.app.run import run

@@ -15,7 +15,7 @@ from quorate.testing import ProcessCluster
 
 FILL = """
 import os
-from quorate._system import raise_descriptor_limit
+from quorate._process.system import raise_descriptor_limit
 
 raise_descriptor_limit(4096)
 while os.open(os.devnull, os.O_RDONLY) < 1024:

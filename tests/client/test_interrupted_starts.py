@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from api.faces import shared_node, url_of
-from quorate._inherited import DaemonThread
+from quorate._process.inherited import DaemonThread
 
 # These run in processes of their own, because an interrupted start can leave a thread that waits for ever.
 INTERRUPTIONS = """

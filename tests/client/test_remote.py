@@ -33,7 +33,7 @@ from client.fake import (
     cluster_of_fakes,
 )
 from node.clusters import free_sockets, until
-from quorate._system import USES_LINUX
+from quorate._process.system import USES_LINUX
 from quorate.client._client import NativeClient
 from quorate.engine._engine import PendingReply
 from quorate.errors import (

@@ -15,7 +15,7 @@ import pytest
 import quorate
 import quorate.aio
 from quorate import op
-from quorate._system import wait_readable
+from quorate._process.system import wait_readable
 from quorate.api.aio_node import client_of
 from quorate.client.flow import Flow, Pause, run
 from quorate.client.native import NativeBackend

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from deploy.box import HERE, PATIENCE, Box
-from quorate._system import wait_readable
+from quorate._process.system import wait_readable
 
 
 class Load:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from polling import until as until
-from quorate._system import USES_LINUX
+from quorate._process.system import USES_LINUX
 from quorate.client._requests import LoopAnswers
 from quorate.config import RaftConfig
 from quorate.errors import Rejected

@@ -10,7 +10,7 @@ import os
 import struct
 import sys
 
-from quorate._system import USES_LINUX
+from quorate._process.system import USES_LINUX
 from quorate.client._client import NativeClient
 from quorate.node._node import own_birth
 from quorate.store import commands

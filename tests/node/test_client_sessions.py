@@ -17,7 +17,7 @@ import pytest
 
 from node.clusters import Cluster, completions_of, free_sockets, members_of, until
 from node.test_processes import Process
-from quorate._system import wait_readable
+from quorate._process.system import wait_readable
 from quorate.config import RaftConfig
 from quorate.engine._engine import ClientSession, Completions
 from quorate.errors import (

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from node.clusters import Cluster, completions_of, until
-from quorate._system import wait_readable
+from quorate._process.system import wait_readable
 from quorate.engine._engine import Completions, Cork, PendingReply
 from quorate.errors import InvalidArgument, NodeFailed, RequestTimeout
 from quorate.node.node import NativeNode

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from quorate._system import wait_readable
+from quorate._process.system import wait_readable
 from quorate.errors import ConfigError, NodeFailed, NoQuorum
 from quorate.node.reports.health import WAITING_MAX, Health
 from quorate.node.reports.metrics import metrics_available, metrics_text

@@ -14,7 +14,7 @@ import quorate
 from cli.running import PATIENCE, Command
 from node.served import Served
 from quorate import op
-from quorate._system import is_in_memory
+from quorate._process.system import is_in_memory
 from quorate.errors import Indeterminate, LimitExceeded
 from quorate.node.memory import MIB, MemoryBudget, _cgroup_folders
 

@@ -17,7 +17,7 @@ import pytest
 from node.client_wire import WireClient, client_hello
 from node.clusters import PATIENT, STORE_VERSION, WATCHES_PROCESSES, Cluster, free_sockets, members_of, until
 from node.test_processes import Process
-from quorate._system import USES_LINUX
+from quorate._process.system import USES_LINUX
 from quorate.engine._engine import PendingReply
 from quorate.errors import (
     ConnectionLost,

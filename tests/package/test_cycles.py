@@ -64,8 +64,8 @@ def test_modules_have_no_import_cycle(folder: str) -> None:
 
 
 def test_folders_of_the_framework_use_only_those_below_them() -> None:
-    folders = ["core", "values", "model", "tunnel", "transport", "state", "stores", "placement", "calling", "stats"]
-    folders += ["runtime", "delivery", "cleanup", "indexes", "health", "door", "limits", "jobs", "workflows"]
+    folders = ["common", "core", "values", "model", "tunnel", "transport", "state", "stores", "placement", "calling"]
+    folders += ["stats", "runtime", "delivery", "cleanup", "indexes", "health", "door", "limits", "jobs", "workflows"]
     folders += ["tasks", "history", "database", "schedules", "admin"]
 
     def level(module: str) -> int:
@@ -84,7 +84,7 @@ def test_folders_of_the_framework_use_only_those_below_them() -> None:
 def test_core_imports_nothing_above_it_even_in_its_stub() -> None:
     paths = [path for path in (SOURCE / "quorate/app/core").rglob("*") if path.suffix in (".py", ".pyi", ".pyx")]
     imported = {f"{module}.{name}" for path in paths for _, module, names in imports_in(path) for name in names or [""]}
-    assert "quorate.app.core.durations.Duration" in imported, "only the stub imports this name"
+    assert "quorate.app.common.durations.Duration" in imported, "only the stub imports this name"
     assert {name for name in imported if re.match(r"quorate\.app\.(?!core\b)", name)} == set()
 
 

@@ -9,7 +9,7 @@ PROGRAM = """
 import ctypes, os, signal, sys, threading, types
 from concurrent.futures import ThreadPoolExecutor
 sys.modules["uwsgi"] = types.ModuleType("uwsgi")  # only that host's forks may wait for the GIL
-from quorate._forks import after_fork, resume_in_child
+from quorate._process.forks import after_fork, resume_in_child
 
 def fork_in_each_way():
     for fork in 3 * [os.fork, ctypes.PyDLL(None).fork, ctypes.CDLL(None).fork]:
@@ -59,7 +59,7 @@ void await_helper(void) { for (stage = 2; stage != 3;) usleep(100); }
 """
 LIBRARY_USER = """
 import ctypes, sys, threading
-import quorate._forks
+import quorate._process.forks
 
 threading.Thread(target=ctypes.CDLL(sys.argv[1]).start_helper).start()
 ctypes.CDLL(sys.argv[1]).await_entry()

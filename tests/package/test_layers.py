@@ -11,8 +11,10 @@ import pytest
 SOURCE = Path(__file__).parents[2] / "src" / "quorate"
 
 LAYERS = [
-    {"_csrc", "_fork_delay", "_forks", "_inherited", "_nesting", "_posix", "_process_one", "_system", "_system_calls"}
-    | {
+    {
+        "_csrc",
+        "_posix",
+        "_process",
         "errors",
         "limits",
         "version",
@@ -29,7 +31,7 @@ LAYERS = [
     {"storage"},
     {"store"},
     {"engine"},
-    {"node"},
+    {"node", "values"},
     {"client"},
     {"postgres"},
     {"backends"},

@@ -14,7 +14,7 @@ import inspect, sys
 from django.conf import settings
 from django.core import mail
 from django.test import utils
-from quorate.app.core.django_tests import add_real_url, is_refused
+from quorate.app.common.django_tests import add_real_url, is_refused
 
 source = inspect.getsource(utils).replace(sys.argv[1], "renamed")
 del utils._TestState

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from polling import until
-from quorate import _system
+from quorate._process import system
 from quorate.storage import descriptors
 
 TREE = Path(__file__).parents[2]
@@ -28,7 +28,7 @@ DIFFERENCES = re.compile(
 @pytest.fixture(params=["this build", "fallback"])
 def either_system(request, monkeypatch):
     if request.param == "fallback":
-        monkeypatch.setattr(_system, "USES_LINUX", False)
+        monkeypatch.setattr(system, "USES_LINUX", False)
         monkeypatch.setattr(descriptors, "HAS_EVENTFD", False)
 
 
@@ -41,19 +41,19 @@ def test_only_two_files_know_the_differences():
         and "torture" not in path.parts  # it injects faults with the tools of Linux
         and DIFFERENCES.search(path.read_text(encoding="utf-8"))
     }
-    assert knowing == {"csrc/system.h", "src/quorate/_system.py"}
+    assert knowing == {"csrc/system.h", "src/quorate/_process/system.py"}
 
 
 @pytest.mark.parametrize("data_only", [False, True])
 def test_sync_reports_the_error_of_the_system(tmp_path, data_only):
     with (tmp_path / "file").open("wb") as file:
-        _system.sync_file(file.fileno(), data_only=data_only)
+        system.sync_file(file.fileno(), data_only=data_only)
     with pytest.raises(OSError, match="Bad file descriptor"):
-        _system.sync_file(-1, data_only=data_only)
+        system.sync_file(-1, data_only=data_only)
 
 
 def test_kept_port_refuses_connections_until_a_server_listens(either_system):
-    with _system.keep_port("127.0.0.1") as kept:
+    with system.keep_port("127.0.0.1") as kept:
         address = kept.getsockname()
         with socket.socket() as other, pytest.raises(OSError, match="in use"):
             other.bind(address)
@@ -62,7 +62,7 @@ def test_kept_port_refuses_connections_until_a_server_listens(either_system):
                 socket.create_connection(address)
             with socket.create_server(address), socket.create_connection(address):
                 with pytest.raises(OSError) as refusal:
-                    _system.keep_port(*address)
+                    system.keep_port(*address)
                 assert refusal.value.errno == errno.EADDRINUSE
 
 
@@ -80,11 +80,11 @@ def test_notifier_is_readable_from_a_write_until_the_next_read(either_system):
 
 def test_descriptor_limit_stays_within_what_macos_accepts(monkeypatch):
     limits = []
-    monkeypatch.setattr(_system, "USES_LINUX", False)
+    monkeypatch.setattr(system, "USES_LINUX", False)
     monkeypatch.setattr(resource, "getrlimit", lambda kind: (256, resource.RLIM_INFINITY))
     monkeypatch.setattr(resource, "setrlimit", lambda kind, limit: limits.append(limit[0]))
     for wanted in (100, 9_000, 1_000_000):
-        _system.raise_descriptor_limit(wanted)
+        system.raise_descriptor_limit(wanted)
     assert limits == [9_000, 10_240]
 
 
@@ -93,7 +93,7 @@ def test_child_is_reported_as_running_then_stopped_then_ended(either_system, end
     states = []
 
     def has_changed():
-        states.append(_system.poll_child(child.pid))
+        states.append(system.poll_child(child.pid))
         return states[-1] != "running"
 
     with subprocess.Popen(["sh", "-c", f"read line; {ending}"], stdin=subprocess.PIPE) as child:
@@ -117,8 +117,8 @@ def test_guard_kills_a_stopped_child_unless_it_was_released(is_released):
         try:
             child.send_signal(signal.SIGSTOP)
             program = (
-                "import os; from quorate import _system; _system.USES_LINUX = False\n"
-                f"guard = _system.ChildGuard({child.pid})\n"
+                "import os; from quorate import system; system.USES_LINUX = False\n"
+                f"guard = system.ChildGuard({child.pid})\n"
                 f"if {is_released}: guard.release(); guard.release()\n"
                 "os.killpg(0, 9)"
             )
@@ -132,12 +132,12 @@ def test_guard_kills_a_stopped_child_unless_it_was_released(is_released):
 
 
 def test_child_whose_parent_has_gone_already_is_killed():
-    program = "import sys; from quorate._system import die_with_parent; die_with_parent(int(sys.argv[1]))"
+    program = "import sys; from quorate._process.system import die_with_parent; die_with_parent(int(sys.argv[1]))"
     codes = [subprocess.run([sys.executable, "-c", program, str(parent)]).returncode for parent in (os.getpid(), -1)]
     assert codes == [0, -signal.SIGKILL]
 
 
 def test_private_file_is_in_memory_on_linux(either_system):
-    with _system.private_file(b"key") as path:
+    with system.private_file(b"key") as path:
         assert Path(path).read_bytes() == b"key"
-        assert os.path.realpath(path).startswith("/memfd:") == _system.USES_LINUX
+        assert os.path.realpath(path).startswith("/memfd:") == system.USES_LINUX

@@ -17,7 +17,7 @@ from app.support.fault_rig import end_session, until
 from postgres.ledger import PATIENCE, make_app
 from postgres.setups import role_of
 from quorate import aio
-from quorate.app.core.durations import DefaultTimeout
+from quorate.app.common.durations import DefaultTimeout
 from quorate.app.placement import membership
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.store import Address, Commit

@@ -31,8 +31,8 @@ from app.transport.test_connection_bounds import (
 from postgres.haproxy import haproxy
 from postgres.setups import connect, role_of
 from quorate import ConnectionLost, Moved, Unreachable
-from quorate._system import lease_clock
-from quorate.app.core import forks
+from quorate._process.system import lease_clock
+from quorate.app.common import forks
 from quorate.app.core._core import Deadlines
 from quorate.app.core.records.processes import WorkerProcess
 from quorate.app.core.records.routes import NO_ADDRESS, join_route, split_route

@@ -16,7 +16,7 @@ import pytest
 
 import quorate
 from node.clusters import PATIENT
-from quorate._system import USES_LINUX
+from quorate._process.system import USES_LINUX
 from quorate.client.flow import run
 from quorate.errors import LockLost, NoQuorum, QuorateError, Rejected
 from quorate.store.views import EventKind

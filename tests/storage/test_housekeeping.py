@@ -7,7 +7,7 @@ import os
 import pytest
 
 from polling import until
-from quorate._system import USES_LINUX
+from quorate._process.system import USES_LINUX
 from quorate.storage import Faults
 
 MIB = 1 << 20

@@ -12,7 +12,7 @@ from storage_support import SMALL, OpenLog, content, fill
 
 from polling import until
 from quorate import ConfigError, InvalidArgument, NodeFailed, StorageError
-from quorate._system import wait_readable
+from quorate._process.system import wait_readable
 from quorate.limits import ENTRY_BYTES_MAX
 from quorate.storage import DataDirectory, Faults, Identity, Log
 

@@ -13,7 +13,7 @@ from storage_support import SMALL
 
 import quorate
 from quorate import ConfigError, InvalidArgument, StorageError
-from quorate._system import exchange_names
+from quorate._process.system import exchange_names
 from quorate.cli import main
 from quorate.raft.types import Configuration
 from quorate.storage import DataDirectory, Storage

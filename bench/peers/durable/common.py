@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from quorate._system import die_with_parent
+from quorate._process.system import die_with_parent
 from quorate.testing.processes import reserve_port
 
 BENCH = Path(__file__).parents[2]

@@ -16,7 +16,7 @@ from typing import Any
 
 from common.processes import BENCH, TIMEOUT, processor_seconds, resident_bytes
 from peers.harness.contract import Layout, Peer
-from quorate._system import wait_readable
+from quorate._process.system import wait_readable
 from quorate.testing.processes import reserve_port
 
 PR_SET_PDEATHSIG = 1

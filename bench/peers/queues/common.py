@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
-from quorate._system import die_with_parent
+from quorate._process.system import die_with_parent
 
 SENDERS = 32
 RETENTION_SECONDS = 2.0

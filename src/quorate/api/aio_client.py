@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, final, overload
 
-from quorate._fork_delay import lazy_import
+from quorate._process.fork_delay import lazy_import
 from quorate.api import op
 from quorate.api.core import Committed, Core, Found, TransactionParts
 from quorate.api.session import AsyncSession

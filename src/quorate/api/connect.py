@@ -7,8 +7,8 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, final
 
-from quorate._fork_delay import lazy_import
 from quorate._paths import pin_address
+from quorate._process.fork_delay import lazy_import
 from quorate.api.aio_client import Client as AsyncClient
 from quorate.api.client import Client
 from quorate.api.core import TIMEOUT, Core

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 from typing import Final, final
 
-from quorate._fork_delay import delay_forks
+from quorate._process.fork_delay import delay_forks
 from quorate.errors import ConfigError
 from quorate.storage.descriptors import above_standard
 

@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Final, Literal, final
 
-from quorate._fork_delay import lazy_import
+from quorate._process.fork_delay import lazy_import
+from quorate._process.system import expand_home
 from quorate._switches import check_switch
-from quorate._system import expand_home
 from quorate.api.client import Client
 from quorate.api.core import Core
 from quorate.api.sharing import Sharing, socket_address, socket_path

@@ -23,10 +23,10 @@ import weakref
 from pathlib import Path
 from typing import Final, final
 
-from quorate._forks import after_fork, resume_in_child
-from quorate._inherited import DaemonThread
 from quorate._paths import real_directory, real_socket
-from quorate._system import SOCKET_PATH_BYTES_MAX, find_siblings
+from quorate._process.forks import after_fork, resume_in_child
+from quorate._process.inherited import DaemonThread
+from quorate._process.system import SOCKET_PATH_BYTES_MAX, find_siblings
 from quorate.api.file_lock import FileLock
 from quorate.client.background import dispatcher_of
 from quorate.errors import ConfigError, QuorateError

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, final, overloa
 
 from quorate._switches import check_switch, refuse_boolean
 from quorate.app.calling.detached import DetachedCaller
+from quorate.app.common.django_tests import inherited_url, refuse_real_url, register_environment_url
+from quorate.app.common.durations import Duration, to_seconds
+from quorate.app.common.names import is_printable, list_names
 from quorate.app.core._core import RuntimeFinder
-from quorate.app.core.django_tests import inherited_url, refuse_real_url, register_environment_url
-from quorate.app.core.durations import Duration, to_seconds
-from quorate.app.core.names import is_printable, list_names
 from quorate.app.core.records.processes import FROZEN_SECONDS
 from quorate.app.core.records.runs import Stage, Status
 from quorate.app.core.records.slots import Declaration

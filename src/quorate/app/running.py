@@ -11,16 +11,16 @@ from contextlib import AsyncExitStack, closing
 from typing import Any, Final, final
 
 from quorate import aio
-from quorate._inherited import occupy_standard_descriptors, suppress_sigpipe
+from quorate._process.inherited import occupy_standard_descriptors, suppress_sigpipe
 from quorate.api import node as threaded
 from quorate.api import op
 from quorate.api.aio_node import client_of
 from quorate.api.connect import Connecting, core_of
 from quorate.app.calling.caller import Caller
+from quorate.app.common.django_tests import inherited_url
+from quorate.app.common.forks import resetting_signals_in_forks
+from quorate.app.common.signals import wait_for_stop_signal
 from quorate.app.core._core import THREADS, Deadlines
-from quorate.app.core.django_tests import inherited_url
-from quorate.app.core.forks import resetting_signals_in_forks
-from quorate.app.core.signals import wait_for_stop_signal
 from quorate.app.database.offline import measure_outbox_at
 from quorate.app.database.relay import Databases
 from quorate.app.health import checks

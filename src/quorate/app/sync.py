@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Final, final
 
 from quorate.app.calling.reference import Reference
-from quorate.app.core.django_tests import refuse_real_url
+from quorate.app.common.django_tests import refuse_real_url
 from quorate.app.running import Running
 from quorate.backends.reply import Reply
 from quorate.client.thread_loops import new_event_loop, run_forever

@@ -9,8 +9,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Final, NoReturn, final
 
-from quorate._forks import after_fork
-from quorate._inherited import occupy_standard_descriptors
+from quorate._process.forks import after_fork
+from quorate._process.inherited import occupy_standard_descriptors
 from quorate.backends.history import Floor
 from quorate.backends.layout import Layout
 from quorate.backends.link import Link

@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, final
 
-from quorate._system import lease_clock
+from quorate._process.system import lease_clock
 from quorate.backends.batch import CommandBatch
 from quorate.backends.command import Command, decode, encode_result
 from quorate.backends.executor import Executor

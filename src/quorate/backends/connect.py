@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from dataclasses import replace
 
-from quorate._fork_delay import lazy_import
 from quorate._paths import absolute_if_exists
+from quorate._process.fork_delay import lazy_import
 from quorate.backends.backend import ServiceBackend
 from quorate.backends.environment import with_environment
 from quorate.backends.service import Service

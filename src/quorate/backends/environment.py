@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from quorate._process.system import expand_home
 from quorate._switches import parse_boolean
-from quorate._system import expand_home
 from quorate._text import decode_text
 from quorate.backends.urls import TLS_OPTIONS, ServiceUrl
 from quorate.errors import ConfigError

@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, cast, final
 
-from quorate._fork_delay import lazy_import
+from quorate._process.fork_delay import lazy_import
 from quorate.backends.service import Service
 from quorate.client.background import BackgroundLoop
 from quorate.errors import QuorateError, Rejected

@@ -187,7 +187,7 @@ class Session(Protocol):
 
     @property
     def deadline(self) -> float:
-        """The time of :func:`~quorate._system.lease_clock` until which the service certainly keeps the session.
+        """The time of :func:`~quorate._process.system.lease_clock` until which the service certainly keeps the session.
 
         Count from the time at which the last acknowledged renewal was *sent*, and subtract a margin in case the
         service expires the session early. A deadline that is too late could give a lock two owners.

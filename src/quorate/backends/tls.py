@@ -5,8 +5,8 @@ from __future__ import annotations
 import ssl
 from pathlib import Path
 
-from quorate._fork_delay import delay_forks
-from quorate._system import expand_home
+from quorate._process.fork_delay import delay_forks
+from quorate._process.system import expand_home
 from quorate.backends.urls import ServiceUrl
 from quorate.errors import ConfigError
 

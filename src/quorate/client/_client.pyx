@@ -19,13 +19,13 @@ from libc.string cimport memcmp, memcpy, memmove, memset
 from libcpp.algorithm cimport sort
 from libcpp.string cimport string
 from libcpp.vector cimport vector
-from quorate._forks cimport own_pid
+from quorate._process.forks cimport own_pid
 from quorate._csrc cimport ENTRY_BYTES_MAX, buffer_from, buffer_new
 from quorate.engine._fingerprints cimport foundings_differ, is_far_younger, origin_part
 from quorate.store._csrc cimport command, command_admit
 
 from quorate import limits
-from quorate._forks import after_fork
+from quorate._process.forks import after_fork
 from quorate.client.rollback import log_rival, log_rollback
 from quorate.engine._engine import PLAIN, REFUSED
 from quorate.engine.addresses import parse_address

@@ -23,7 +23,7 @@ from quorate.engine._engine cimport (
 )
 from quorate.store._csrc cimport KEY_BYTES_MAX, RESULT_HEAD
 
-from quorate._forks import after_fork
+from quorate._process.forks import after_fork
 from quorate.client.flow import Pause
 from quorate.client.outcomes import invalid_answer, revision_of
 from quorate.engine.messages import key_query

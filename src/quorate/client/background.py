@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from quorate._inherited import DaemonThread, rest_if_forked
+from quorate._process.inherited import DaemonThread, rest_if_forked
 from quorate.client import flow
 from quorate.client.flow import Flow
 from quorate.client.runner import AsyncRunner

@@ -14,7 +14,7 @@ import queue
 from collections.abc import Callable
 from typing import Any, final
 
-from quorate._inherited import DaemonThread, rest_if_forked
+from quorate._process.inherited import DaemonThread, rest_if_forked
 from quorate.client.reporting.exits import hide_locals_in_record
 from quorate.engine.shutdown import is_over
 from quorate.engine.slot import Slot

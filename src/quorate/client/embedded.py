@@ -6,7 +6,7 @@ import contextlib
 import time
 from typing import Any, Final, final
 
-from quorate._fork_delay import lazy_import
+from quorate._process.fork_delay import lazy_import
 from quorate.client.backend import ClientSession, Events, Rows
 from quorate.client.flow import Flow, Pause
 from quorate.client.native import RETRY_SECONDS, NativeBackend

@@ -18,7 +18,7 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias, TypeVar, final
 
-from quorate._forks import after_fork
+from quorate._process.forks import after_fork
 from quorate._switches import refuse_boolean
 from quorate.engine.interrupts import attempt
 from quorate.engine.shutdown import rest_if_over

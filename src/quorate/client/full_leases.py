@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from typing import Final
 
-from quorate._forks import after_fork
+from quorate._process.forks import after_fork
 from quorate.client.backend import Backend, ClientSession
 from quorate.client.flow import Flow
 from quorate.errors import QuorateError

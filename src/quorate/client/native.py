@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, cast
 
-from quorate._fork_delay import lazy_import
+from quorate._process.fork_delay import lazy_import
 from quorate.client import full_leases
 from quorate.client._requests import VALUE_BYTES, BaseBackend
 from quorate.client.backend import ClientSession, Events, Member, Rows, State

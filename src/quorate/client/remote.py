@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from quorate._forks import after_fork
+from quorate._process.forks import after_fork
 from quorate.client._client import NativeClient
 from quorate.client.backend import ClientSession
 from quorate.client.background import LEAVE_SECONDS, dispatcher_of

@@ -13,7 +13,7 @@ import selectors
 import sys
 from typing import Any, Final, final
 
-from quorate._inherited import occupy_standard_descriptors
+from quorate._process.inherited import occupy_standard_descriptors
 from quorate.client.greenlets import is_patched
 
 __all__ = ["new_event_loop", "run_forever"]

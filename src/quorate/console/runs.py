@@ -18,7 +18,7 @@ from quorate.app.admin.run_rows import RESUMABLE, STAGES, RunFilter, RunRow
 from quorate.app.admin.run_search import STATUSES, RowPage, count_by_status, list_page
 from quorate.app.admin.runs import control_runs
 from quorate.app.admin.state import Document
-from quorate.app.core.batches import read_each
+from quorate.app.common.batches import read_each
 from quorate.app.tasks.programs import Programs
 from quorate.app.workflows.operations.control import RepairReport, RunReport
 from quorate.app.workflows.outputs import Retried

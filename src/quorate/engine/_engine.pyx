@@ -30,8 +30,8 @@ from quorate.store._csrc cimport (
     command_number, command_part, command_part_next,
 )
 
-from quorate._forks import after_fork
-from quorate._system import wait_readable
+from quorate._process.forks import after_fork
+from quorate._process.system import wait_readable
 from quorate.errors import (
     AccessDenied,
     ConfigError,

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 from urllib.parse import quote, unquote, urlsplit
 
-from quorate._fork_delay import delay_forks
+from quorate._process.fork_delay import delay_forks
 from quorate.errors import ConfigError
 from quorate.storage.descriptors import socket_above_standard
 

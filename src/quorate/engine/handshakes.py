@@ -9,8 +9,8 @@ import ssl
 import time
 from typing import Any, final
 
-from quorate._fork_delay import delay_forks
-from quorate._inherited import rest_if_forked
+from quorate._process.fork_delay import delay_forks
+from quorate._process.inherited import rest_if_forked
 
 __all__ = ["ForkSafeTls", "start_tls"]
 

@@ -5,7 +5,6 @@
     mapping.py    LiveMapping, the public class
     table.py      the values in effect, and those that are held back because they are invalid
     shapes.py     decodes values: plain ones, or any type that msgspec supports
-    models.py     converts pydantic models
     notation.py   numbers, durations and dates as people write them
     text.py       encodings, line ends and untyped values
     live.py       a value that changes, and an iterator over its changes

@@ -18,12 +18,12 @@ from datetime import datetime
 from decimal import Decimal
 from typing import Annotated, Any, Final, Protocol, Union
 
-from quorate._fork_delay import lazy_import
+from quorate._process.fork_delay import lazy_import
 from quorate._switches import parse_boolean
 from quorate.errors import ConfigError, InvalidArgument
-from quorate.mapping import models
 from quorate.mapping.notation import advice, construct, rewritten
 from quorate.mapping.text import plain, text_of
+from quorate.values import models
 
 __all__ = ["Plain", "Shape", "shape_of"]
 

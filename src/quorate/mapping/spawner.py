@@ -16,8 +16,8 @@ import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Protocol, final
 
-from quorate._forks import after_fork, resume_in_child
-from quorate._inherited import DaemonThread
+from quorate._process.forks import after_fork, resume_in_child
+from quorate._process.inherited import DaemonThread
 from quorate.client.flow import Flow, Step
 from quorate.errors import InvalidArgument, QuorateError
 from quorate.recipes.context import TaskRunner, ThreadRunner, ThreadWatchRunner

@@ -267,7 +267,7 @@ from quorate.store._store cimport (
     write_largest_clients,
 )
 
-from quorate._system import is_in_memory
+from quorate._process.system import is_in_memory
 from quorate.engine.messages import decode_status
 from quorate.errors import (
     InvalidArgument,

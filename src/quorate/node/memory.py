@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from quorate._system import is_in_memory
+from quorate._process.system import is_in_memory
 from quorate.config import RaftConfig
 
 __all__ = [

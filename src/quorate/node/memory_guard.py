@@ -23,8 +23,8 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from quorate._inherited import DaemonThread
-from quorate._system import release_free_memory
+from quorate._process.inherited import DaemonThread
+from quorate._process.system import release_free_memory
 from quorate.errors import QuorateError
 from quorate.node.autopilot.documents import from_json, to_json
 from quorate.node.cluster.own_keys import replace_own_key

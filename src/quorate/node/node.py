@@ -18,8 +18,8 @@ from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, ClassVar, Final, Literal, Protocol
 
-from quorate._forks import after_fork
 from quorate._paths import pin_address, real_directory
+from quorate._process.forks import after_fork
 from quorate._switches import check_switch
 from quorate.config import RaftConfig
 from quorate.engine._engine import ClientSession, PendingReply, RequestQueue, check_interpreter

@@ -13,7 +13,7 @@ import time
 import weakref
 from typing import Any, Final, final
 
-from quorate._inherited import DaemonThread, rest_if_forked
+from quorate._process.inherited import DaemonThread, rest_if_forked
 from quorate.engine.secret import check_readers, read_secret
 from quorate.errors import ConfigError, NodeFailed
 

@@ -12,7 +12,7 @@ import ssl
 from collections.abc import Callable, Coroutine
 from typing import Any, final
 
-from quorate._fork_delay import delay_forks
+from quorate._process.fork_delay import delay_forks
 from quorate.engine.handshakes import ForkSafeTls
 from quorate.postgres.driver_internals import abandon_tls_request, cancel_tasks_of, declare_array_types
 

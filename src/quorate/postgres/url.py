@@ -16,7 +16,7 @@ from typing import Final
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 from quorate._paths import absolute_if_exists
-from quorate._system import TCP_KEEPIDLE
+from quorate._process.system import TCP_KEEPIDLE
 from quorate.client.urls import bare, has_credential, is_utf8
 from quorate.engine.addresses import split_address
 from quorate.errors import ConfigError

@@ -14,7 +14,7 @@ from cpython.dict cimport PyDict_Values
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
 from quorate._csrc cimport load_le64
-from quorate._forks cimport own_pid
+from quorate._process.forks cimport own_pid
 from quorate.engine._engine cimport ClientSession
 from quorate.store._csrc cimport RESULT_HEAD
 

@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from enum import Enum
 from typing import Any, Final, Protocol, final
 
-from quorate._inherited import DaemonThread
+from quorate._process.inherited import DaemonThread
 from quorate.backends.reply import Reply
 from quorate.client.callbacks import CallbackThread, await_fully, refuse_unfinished
 from quorate.client.flow import Flow, run

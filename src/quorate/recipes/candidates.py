@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from quorate._forks import after_fork
+from quorate._process.forks import after_fork
 from quorate.backends.reply import Reply
 from quorate.client.backend import Backend
 from quorate.client.callbacks import CallbackThread

@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable
 from typing import Final, final
 
-from quorate._forks import after_fork
+from quorate._process.forks import after_fork
 from quorate.client.backend import ClientSession
 from quorate.client.background import BackgroundTask, run_callback
 from quorate.client.flow import Flow, Pause

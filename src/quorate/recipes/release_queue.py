@@ -11,7 +11,7 @@ import contextlib
 import time
 from typing import Final, final
 
-from quorate._forks import after_fork
+from quorate._process.forks import after_fork
 from quorate.client.backend import ClientSession
 from quorate.client.background import BackgroundLoop
 from quorate.client.flow import Flow, Future, Pause, run

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Final, final
 
-from quorate._forks import after_fork, resume_in_child
+from quorate._process.forks import after_fork, resume_in_child
 from quorate.client.background import BackgroundTask
 from quorate.client.flow import Flow, Pause
 from quorate.client.keys import Key

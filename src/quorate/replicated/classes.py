@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from quorate._fork_delay import lazy_import
+from quorate._process.fork_delay import lazy_import
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.replicated.machine import NEEDS_MSGSPEC, Machine, commands_of
 

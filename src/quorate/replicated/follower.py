@@ -21,8 +21,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from quorate._forks import after_fork
-from quorate._inherited import is_main_thread
+from quorate._process.forks import after_fork
+from quorate._process.inherited import is_main_thread
 from quorate.backends.reply import Reply
 from quorate.client.backend import State
 from quorate.client.flow import Flow, Pause

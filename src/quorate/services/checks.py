@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final, final
 
-from quorate._fork_delay import lazy_import
+from quorate._process.fork_delay import lazy_import
 from quorate.client.callbacks import await_fully, refuse_unfinished
 from quorate.errors import InvalidArgument
 from quorate.mapping.spawner import Spawner

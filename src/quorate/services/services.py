@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from types import ModuleType
 from typing import Any, Final, Literal, final
 
-from quorate._fork_delay import lazy_import
+from quorate._process.fork_delay import lazy_import
 from quorate._switches import check_switch
 from quorate.client.flow import Flow
 from quorate.client.keys import Key

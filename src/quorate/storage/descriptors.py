@@ -11,7 +11,7 @@ import os
 import socket
 from typing import Final
 
-from quorate._system import HAS_EVENTFD
+from quorate._process.system import HAS_EVENTFD
 
 __all__ = ["above_standard", "open_notifier", "socket_above_standard"]
 

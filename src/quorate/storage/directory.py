@@ -16,10 +16,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final
 
-from quorate._fork_delay import delay_forks
-from quorate._forks import after_fork
 from quorate._paths import real_directory
-from quorate._system import lock_directory, unlock_directory
+from quorate._process.fork_delay import delay_forks
+from quorate._process.forks import after_fork
+from quorate._process.system import lock_directory, unlock_directory
 from quorate.errors import ConfigError, InvalidArgument, StorageError
 from quorate.limits import NODE_NAME_MAX
 from quorate.storage import layout

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from quorate._system import exchange_names
+from quorate._process.system import exchange_names
 from quorate.errors import ConfigError, InvalidArgument, StorageError
 from quorate.storage import layout
 from quorate.storage._storage import Log, Replayed, open_reader, replay, sync_directory

@@ -13,7 +13,7 @@ import secrets
 from dataclasses import replace
 from typing import BinaryIO, Final
 
-from quorate._system import forget_cached
+from quorate._process.system import forget_cached
 from quorate.errors import InvalidArgument, StorageError
 from quorate.storage._storage import (
     Faults,

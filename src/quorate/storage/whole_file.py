@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import final
 
-from quorate._system import sync_file
+from quorate._process.system import sync_file
 from quorate.errors import InvalidArgument, QuorateError
 from quorate.storage._storage import sync_directory
 

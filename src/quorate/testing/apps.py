@@ -22,7 +22,7 @@ from quorate import aio
 from quorate._switches import check_switch
 from quorate.app import App, Component, Running, TaskHandle, WorkflowHandle
 from quorate.app.calling.reference import Reference
-from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.common.durations import Duration, to_seconds
 from quorate.app.model.clock import Alarm, Clock, use_outside
 from quorate.app.model.resources import Provided
 from quorate.app.running import rigs

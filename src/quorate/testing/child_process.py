@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import IO, Any, Final
 
-from quorate import _system
+from quorate._process import system
 from quorate.engine.python import python_module
 from quorate.errors import NodeFailed, QuorateError, RequestTimeout
 
@@ -36,7 +36,7 @@ Message = dict[str, Any]
 
 def die_with_parent() -> None:
     """Have this process killed when the test that started it ends."""
-    _system.die_with_parent(int(os.environ.get(PARENT, "-1")))
+    system.die_with_parent(int(os.environ.get(PARENT, "-1")))
 
 
 def send_reply(reply: Message) -> None:
@@ -80,7 +80,7 @@ class Child:
         self.process: subprocess.Popen[bytes] | None = None
         self.paused = False
         self._module = module
-        self._guard: _system.ChildGuard | None = None
+        self._guard: system.ChildGuard | None = None
         self._buffer = b""
         self._replies_due = 0
 
@@ -111,7 +111,7 @@ class Child:
             start_new_session=True,  # Ctrl-C in the terminal must not reach it
         )
         self._release_guard()
-        self._guard = _system.ChildGuard(self.process.pid)
+        self._guard = system.ChildGuard(self.process.pid)
         self.send(settings)
 
     def send(self, request: Message) -> None:
@@ -144,7 +144,7 @@ class Child:
         deadline = time.monotonic() + timeout
         descriptor = self.process.stdout.fileno()
         while b"\n" not in self._buffer:
-            if not _system.wait_readable([descriptor], deadline - time.monotonic()):
+            if not system.wait_readable([descriptor], deadline - time.monotonic()):
                 raise RequestTimeout(f"{self.name} did not answer within {timeout:g} s")
             data = os.read(descriptor, 1 << 16)
             if not data:
@@ -168,7 +168,7 @@ class Child:
         """Pause the process with SIGSTOP, and wait for that. Its threads go on until one of them takes the signal."""
         self._signal(signal.SIGSTOP)
         if not self.paused and self.process is not None and self.running:
-            _system.wait_stopped(self.process.pid, EXIT_SECONDS)
+            system.wait_stopped(self.process.pid, EXIT_SECONDS)
         self.paused = True
 
     def resume(self) -> None:

@@ -20,7 +20,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, TypeAlias, final
 
 from quorate.app import App
-from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.common.durations import Duration, to_seconds
 from quorate.app.model.introspection import read_signature
 from quorate.errors import Canceled, InvalidArgument, RunEnded
 from quorate.testing._injector import Injector, Point

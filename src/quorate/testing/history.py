@@ -14,7 +14,7 @@ from collections.abc import Hashable, Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from quorate._system import expand_home
+from quorate._process.system import expand_home
 
 __all__ = ["NEVER", "History", "Operation", "hashable"]
 

@@ -15,8 +15,8 @@ from types import TracebackType
 from typing import Any, Final, Literal, final
 
 from quorate._paths import real_directory
+from quorate._process.system import expand_home, keep_port
 from quorate._switches import refuse_boolean
-from quorate._system import expand_home, keep_port
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError, InvalidArgument, NodeFailed, NoQuorum, RequestTimeout
 from quorate.testing.child_process import Child

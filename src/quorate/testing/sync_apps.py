@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Coroutine, Iterator
 from typing import Any, Final, final
 
 from quorate.app import App
-from quorate.app.core.django_internals import is_in_test_case
-from quorate.app.core.durations import Duration
+from quorate.app.common.django_internals import is_in_test_case
+from quorate.app.common.durations import Duration
 from quorate.errors import ConfigError
 from quorate.testing.apps import SETTLE_SECONDS, AppRig, run_app
 

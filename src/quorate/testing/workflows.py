@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from quorate._system import expand_home
+from quorate._process.system import expand_home
 from quorate.app import Workflow
 from quorate.app.core.records.runs import INPUT, VERSION
 from quorate.app.tasks.task import Task, workflow_of

@@ -7,7 +7,7 @@ import pytest
 from app.support.apps import replaced_app
 from app.support.apps.replaced_app import Counter, Double, app
 from app.support.replacement import check_default_timeouts_outlive
-from quorate.app.core.durations import DefaultTimeout
+from quorate.app.common.durations import DefaultTimeout
 from quorate.app.http import router
 from quorate.app.placement.watcher import TableWatcher
 from quorate.errors import Indeterminate, Unreachable

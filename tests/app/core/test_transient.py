@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from quorate import errors
-from quorate.app.core.transient import is_transient
+from quorate.app.common.transient import is_transient
 from quorate.app.workflows.outputs import read_events
 
 pytestmark = pytest.mark.portable

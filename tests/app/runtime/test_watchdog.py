@@ -13,7 +13,7 @@ import pytest
 
 import quorate.app as q
 from app.support.fault_rig import PATIENCE, Counter, rigged, until
-from quorate._system import USES_LINUX
+from quorate._process.system import USES_LINUX
 from quorate.app.runtime import watchdog
 
 pytestmark = pytest.mark.portable

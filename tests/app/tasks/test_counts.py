@@ -18,7 +18,7 @@ from quorate import ConfigError, Unreachable
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.queues import read_queues
 from quorate.app.admin.status import read_health
-from quorate.app.core.batches import in_batches
+from quorate.app.common.batches import in_batches
 from quorate.app.health import metrics, queue_metrics
 from quorate.app.indexes.builder import Builder
 from quorate.app.limits.starts import BUCKETS_PER_WINDOW

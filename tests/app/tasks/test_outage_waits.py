@@ -11,7 +11,7 @@ import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
 from app.support.paths import APPS
-from quorate.app.core.durations import DefaultTimeout
+from quorate.app.common.durations import DefaultTimeout
 from quorate.errors import AccessDenied, ConnectionLost, NoQuorum, QuorateError, RequestTimeout
 from quorate.testing import ProcessCluster, run_app
 

@@ -21,7 +21,7 @@ from app.support.event_loop import in_event_loop
 from app.support.fault_rig import until
 from app.support.paths import APPS
 from postgres.haproxy import haproxy
-from quorate._system import keep_port
+from quorate._process.system import keep_port
 from quorate.app.core.records.processes import WorkerProcess
 from quorate.app.placement.certificates import new_certificate
 from quorate.app.transport import life_signs, listener

@@ -10,10 +10,10 @@ from pydantic import BaseModel, PlainSerializer, PlainValidator
 import quorate.app as q
 from app.support.event_loop import in_event_loop
 from quorate import InvalidArgument
-from quorate.app.values.annotations import Field
 from quorate.app.values.shapes import VARYING_BYTES_MAX, Shapes
 from quorate.app.workflows.operations.control import export_journal
 from quorate.testing import replay, run_app
+from quorate.values.annotations import Field
 
 fernet = Fernet(Fernet.generate_key())
 

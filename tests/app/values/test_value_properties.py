@@ -21,9 +21,9 @@ import quorate.app as q
 from quorate import CallFailed, ConfigError, InvalidArgument
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.model.methods import Method
-from quorate.app.values.annotations import is_record
 from quorate.app.values.checks import Checks
 from quorate.app.values.codec import Codec
+from quorate.values.annotations import is_record
 
 
 class Color(enum.Enum):

@@ -11,9 +11,9 @@ from app.support.event_loop import in_event_loop
 from quorate import ConfigError, InvalidArgument
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.model.methods import Method
-from quorate.app.values import annotations
 from quorate.app.workflows.replay.program import programs_of
 from quorate.testing import run_app
+from quorate.values import annotations
 
 
 class Order(pydantic.BaseModel):

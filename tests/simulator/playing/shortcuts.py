@@ -13,8 +13,9 @@ import pydantic
 import quorate.app as q
 from quorate.app.model import function_types
 from quorate.app.model.resources import Resources
-from quorate.app.values import annotations, fidelity, shapes, signatures, tuples
+from quorate.app.values import shapes, signatures, tuples
 from quorate.errors import ConfigError
+from quorate.values import annotations, fidelity
 from simulator.stories.accounts import declare_accounts
 
 

@@ -18,8 +18,8 @@ import msgspec
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.run_reader import AppRuns
 from quorate.app.admin.run_rows import RunFilter
-from quorate.app.core.entropy import random_id
-from quorate.app.core.names import list_names
+from quorate.app.common.entropy import random_id
+from quorate.app.common.names import list_names
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.database.relay import define_relay
 from quorate.app.delivery.row_starts import RELAY_PREFIX

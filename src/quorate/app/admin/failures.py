@@ -17,7 +17,7 @@ import msgspec
 from quorate.app.admin.run_reader import AppRuns
 from quorate.app.admin.run_rows import RunFilter, RunRow, failure_of
 from quorate.app.admin.run_search import ScanStep, find_spans, scan_span
-from quorate.app.core.batches import in_batches
+from quorate.app.common.batches import in_batches
 from quorate.app.model.search import IndexNotReady
 from quorate.app.workflows.operations.control import build_report
 from quorate.errors import InvalidArgument, NoSuchRun

@@ -7,7 +7,7 @@ import functools
 from typing import Any, NoReturn
 
 from quorate.app.admin.connection import Admin, listed
-from quorate.app.core.durations import FOREVER_SECONDS, to_seconds
+from quorate.app.common.durations import FOREVER_SECONDS, to_seconds
 from quorate.app.limits.limit import define_server
 from quorate.app.limits.records import PREFIX, Bounds, LimitStatus
 from quorate.app.model.definition import Declarer, Definition

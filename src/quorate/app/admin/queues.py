@@ -13,7 +13,7 @@ import msgspec
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.offline import known_programs
 from quorate.app.admin.state import Document
-from quorate.app.core.names import list_names
+from quorate.app.common.names import list_names
 from quorate.app.database.offline import measure_outbox_at
 from quorate.app.health.status import describe_unreachable
 from quorate.app.stats.problems import find_unreachable, read_problems

@@ -9,7 +9,7 @@ from typing import Final
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.run_search import Selection
 from quorate.app.admin.runs import Outcome, check_may_change
-from quorate.app.core.batches import in_batches
+from quorate.app.common.batches import in_batches
 from quorate.app.history.oldest import EndedRun
 from quorate.app.history.requests import EraseRuns, split_by_slot
 from quorate.app.placement.table import explain_undeclared

@@ -20,9 +20,9 @@ from quorate.app.admin.indexes import ask_search
 from quorate.app.admin.offline import known_programs, open_offline_store
 from quorate.app.admin.readers import Reader, WorkerReader
 from quorate.app.admin.run_rows import DJANGO_PREFIX, RunFilter, RunRow, describe_call, make_row
+from quorate.app.common.batches import in_batches, read_each
+from quorate.app.common.names import list_names
 from quorate.app.core._core import slot_of
-from quorate.app.core.batches import in_batches, read_each
-from quorate.app.core.names import list_names
 from quorate.app.core.records.head import Head, decode_head
 from quorate.app.core.records.runs import INPUT, NEXT_OWNER, JournalEntry, RunRecord, is_for_next_owner
 from quorate.app.delivery.row_starts import RELAY_PREFIX

@@ -19,7 +19,7 @@ import msgspec
 
 from quorate.app.admin.run_reader import BY_GROUP, BY_STATUS, AppRuns, FoundRun, Span
 from quorate.app.admin.run_rows import RunFilter, RunRow
-from quorate.app.core.batches import in_batches, read_each
+from quorate.app.common.batches import in_batches, read_each
 from quorate.app.model.search import IndexNotReady
 from quorate.app.placement.table import explain_undeclared
 from quorate.app.values.terms import encode_part

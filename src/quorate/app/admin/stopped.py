@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.core.batches import in_batches
+from quorate.app.common.batches import in_batches
 from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.slots import Declaration
 from quorate.app.door.conversion import CONVERTER

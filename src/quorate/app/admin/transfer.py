@@ -17,8 +17,8 @@ from quorate.app.admin.archive import Archive, Checksum, write_archive
 from quorate.app.admin.connection import listed
 from quorate.app.admin.incoming import dump_incoming, is_incoming, restore_incoming
 from quorate.app.admin.stopped import StoppedApp
+from quorate.app.common.entropy import random_id
 from quorate.app.core._core import slot_of
-from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import Declaration
 from quorate.app.placement.copies import check_store_owner, check_store_workers
 from quorate.app.state.store import BulkStore, Row

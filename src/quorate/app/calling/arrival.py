@@ -16,7 +16,7 @@ import msgspec
 
 from quorate.app.calling.outage_wait import OutageWait
 from quorate.app.calling.reference import Reference
-from quorate.app.core.transient import is_transient
+from quorate.app.common.transient import is_transient
 from quorate.app.model.context import current
 from quorate.app.model.methods import Method, read
 from quorate.app.model.retry import backoff

@@ -16,21 +16,21 @@ from typing import Any, Final, NoReturn, final
 
 import msgspec
 
-from quorate._forks import after_fork
+from quorate._process.forks import after_fork
 from quorate.app.calling.arrival import WAIT_FOR_RUN_METHOD, wait_for_run
 from quorate.app.calling.home_loop import HomeLoop
 from quorate.app.calling.observed import ObservedCalls
 from quorate.app.calling.outage_wait import OutageWait, begin_outage_wait
 from quorate.app.calling.pacing import START_OF_EXECUTE, Pacer
 from quorate.app.calling.reference import Calls, Reference, add_reference, reference_class
+from quorate.app.common.durations import CALL_TIMEOUT, DefaultTimeout
+from quorate.app.common.entropy import random_id
+from quorate.app.common.transient import is_transient
 from quorate.app.core._core import BaseCaller, Outgoing, StepContext
-from quorate.app.core.durations import CALL_TIMEOUT, DefaultTimeout
-from quorate.app.core.entropy import random_id
 from quorate.app.core.records.call_id import CallId, fingerprint
 from quorate.app.core.records.failures import MovedTo, decode_error
 from quorate.app.core.records.slots import Claim, place_of
 from quorate.app.core.records.wire import CREDITS, PING, Call, End, Extra, Failure, HandOver, Message, Publish, Reply
-from quorate.app.core.transient import is_transient
 from quorate.app.model.context import MAYBE_WAITING, Context, current, read_only_refusal
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions

@@ -19,9 +19,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
 from typing import Any, Final, final
 
+from quorate.app.common.durations import CALL_TIMEOUT, DefaultTimeout
+from quorate.app.common.transient import is_transient
 from quorate.app.core._core import StepContext
-from quorate.app.core.durations import CALL_TIMEOUT, DefaultTimeout
-from quorate.app.core.transient import is_transient
 from quorate.app.model.context import current
 from quorate.app.model.outages import OutageDetector
 from quorate.app.model.retry import backoff

@@ -21,7 +21,7 @@ import time
 from collections import OrderedDict
 from typing import Final, final
 
-from quorate.app.core.durations import CALL_TIMEOUT
+from quorate.app.common.durations import CALL_TIMEOUT
 
 __all__ = ["START_OF_EXECUTE", "Pacer", "RequestLine"]
 

@@ -21,9 +21,9 @@ from msgspec.structs import replace
 from quorate.aio import Client
 from quorate.app.cleanup.compaction import compact, may_be_compactable
 from quorate.app.cleanup.progress import Progress, read_progress, write_progress
+from quorate.app.common.repeats import Repeats
 from quorate.app.core._core import Changes, slot_of
 from quorate.app.core.records.head import Head, decode_head
-from quorate.app.core.repeats import Repeats
 from quorate.app.model.clock import MonotonicClock
 from quorate.app.model.definition import Definition
 from quorate.app.placement.table import Table

@@ -11,7 +11,7 @@ from typing import Any, Final, Literal, NoReturn, Self, disjoint_base, final
 
 import msgspec
 
-from quorate.app.core.durations import Duration
+from quorate.app.common.durations import Duration
 from quorate.app.core.flood import Flood
 from quorate.app.core.records.call_id import CallId
 from quorate.app.core.records.failures import RecentCalls

@@ -59,7 +59,7 @@ from libcpp.algorithm cimport nth_element
 from libcpp.string cimport string
 
 from quorate._csrc cimport xxh3_64
-from quorate._forks cimport own_pid
+from quorate._process.forks cimport own_pid
 
 import asyncio
 import contextvars
@@ -80,7 +80,7 @@ from threading import get_ident
 
 import msgspec
 
-from quorate.app.core.durations import FOREVER_SECONDS, to_seconds
+from quorate.app.common.durations import FOREVER_SECONDS, to_seconds
 from quorate.app.core.flood import FLOOD_SHARE, Flood
 from quorate.app.core.records.failures import ENCODING_ERRORS, RecentCalls, encode_error
 from quorate.app.core.records.head import EMPTY as EMPTY_HEAD
@@ -88,7 +88,7 @@ from quorate.app.core.records.messages import PAIR_BYTES, pair_name
 from quorate.app.core.records.rows import BUNDLE, SWEEP_ERASED, SWEEP_HEAD, TIMED
 from quorate.app.core.records.runs import BACKLOG, END, INPUT, JOURNAL, NEXT_OWNER, SCHEMA, TIMER, erasure_name
 from quorate.app.core.records.wire import decode_messages, encode_message
-from quorate.app.core.variables import current, current_headers
+from quorate.app.common.variables import current, current_headers
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Moved, Overloaded, QuorateError, Rejected
 from quorate.limits import VALUE_BYTES_MAX
 from quorate.store import commands

@@ -16,7 +16,7 @@ import time
 from contextvars import ContextVar
 from typing import Any, Final, final
 
-from quorate.app.core.durations import FOREVER_SECONDS
+from quorate.app.common.durations import FOREVER_SECONDS
 from quorate.postgres.driver_internals import transport_of
 
 __all__ = ["Breaker", "watch"]

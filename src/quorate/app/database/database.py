@@ -12,8 +12,8 @@ from typing import Any, Final, Literal, final, overload
 import msgspec
 
 from quorate.app.calling.detached import DetachedCaller
+from quorate.app.common.durations import CALL_TIMEOUT
 from quorate.app.core._core import BaseKeyState, BaseStateView, new_message
-from quorate.app.core.durations import CALL_TIMEOUT
 from quorate.app.core.records.head import EMPTY
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.database import rows, tables

@@ -16,7 +16,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from typing import Any, Final, NamedTuple, final
 
-from quorate.app.core.entropy import random_fraction
+from quorate.app.common.entropy import random_fraction
 from quorate.app.database.breaker import Breaker
 from quorate.app.database.drivers import Dialect, Script, SqlPool, TransactionEnded
 from quorate.app.database.errors import (

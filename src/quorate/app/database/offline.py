@@ -6,7 +6,7 @@ import contextlib
 import time
 from typing import Final
 
-from quorate._fork_delay import lazy_import
+from quorate._process.fork_delay import lazy_import
 from quorate.app.database.rows import app_column_value
 from quorate.app.database.standby import AWAIT_STANDBY
 from quorate.app.database.tables import INDEX_CONDITION

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from quorate.app.core.entropy import random_bits
+from quorate.app.common.entropy import random_bits
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.database.drivers import Dialect, Script
 from quorate.app.database.parameters import OpaqueBytes

@@ -20,11 +20,11 @@ from typing import Final, final
 import msgspec
 
 from quorate.app.calling.caller import Caller
+from quorate.app.common.transient import is_transient
 from quorate.app.core._core import Changes, calls_of_messages
 from quorate.app.core.records.messages import PAIR_BYTES, StoredMessage
 from quorate.app.core.records.slots import Claim, Slot
 from quorate.app.core.records.wire import Call
-from quorate.app.core.transient import is_transient
 from quorate.app.delivery.fair_queue import QueuePolicy
 from quorate.app.delivery.work import (
     ROUTING,

@@ -26,8 +26,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from quorate.app.common.entropy import random_bits
 from quorate.app.core._core import Changes, new_message_id
-from quorate.app.core.entropy import random_bits
 from quorate.app.core.records.messages import StoredMessage, pair_name
 from quorate.app.delivery.in_flight import InFlight
 from quorate.app.delivery.outbox import Outbox

@@ -23,8 +23,8 @@ from typing import Any, Final, NamedTuple, final
 
 import msgspec
 
+from quorate.app.common.batches import in_batches, read_each
 from quorate.app.core._core import MESSAGE_SECONDS, Line
-from quorate.app.core.batches import in_batches, read_each
 from quorate.app.core.records.call_id import CallId, fingerprint
 from quorate.app.core.records.head import Head, decode_head
 from quorate.app.core.records.messages import pair_name

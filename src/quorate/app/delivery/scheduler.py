@@ -14,9 +14,9 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Protocol, final
 
+from quorate.app.common.repeats import Repeats
 from quorate.app.core.records.runs import BACKLOG, ERASURE, is_for_next_owner
 from quorate.app.core.records.slots import SlotId
-from quorate.app.core.repeats import Repeats
 from quorate.app.delivery.doubts import Doubts
 from quorate.app.delivery.work import EntryKind, ItemId, WorkItem, WorkKind
 from quorate.app.model.retry import backoff

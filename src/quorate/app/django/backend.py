@@ -23,9 +23,9 @@ from django.utils.module_loading import module_has_submodule
 
 import quorate.app as q
 from quorate._nesting import TOO_DEEP, is_too_deep
-from quorate.app.core.django_tests import inherited_url, is_django_test, is_refused
-from quorate.app.core.durations import CALL_TIMEOUT
-from quorate.app.core.entropy import random_id
+from quorate.app.common.django_tests import inherited_url, is_django_test, is_refused
+from quorate.app.common.durations import CALL_TIMEOUT
+from quorate.app.common.entropy import random_id
 from quorate.app.database.drivers import connection_of
 from quorate.app.database.rows import app_column_value, first_message
 from quorate.app.database.tables import explaining_missing_tables

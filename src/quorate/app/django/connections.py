@@ -18,8 +18,8 @@ from quorate import Node
 from quorate._paths import real_socket
 from quorate.api.sharing import socket_path
 from quorate.app import App, CallInfo, Database
-from quorate.app.core.django_internals import may_have_thread
-from quorate.app.core.django_tests import add_real_url, environment_url, register_environment_url
+from quorate.app.common.django_internals import may_have_thread
+from quorate.app.common.django_tests import add_real_url, environment_url, register_environment_url
 from quorate.app.database.drivers import Dialect, pool_of
 from quorate.app.model.extensions import Finish, Observer
 from quorate.client.urls import VARIABLE

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 
 import quorate.app as q
-from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.common.durations import Duration, to_seconds
 from quorate.app.core.records.slots import BEHIND_SECONDS
 from quorate.app.tasks.children.pool import GRACE_SECONDS
 from quorate.app.workflows.definition import RUN_RETENTION, parse_retentions

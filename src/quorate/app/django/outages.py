@@ -12,7 +12,7 @@ from typing import Any
 from django.db import InterfaceError, OperationalError
 
 from quorate.app.calling.outage_wait import begin_blocking_wait
-from quorate.app.core.transient import is_transient
+from quorate.app.common.transient import is_transient
 from quorate.app.database.errors import may_be_disconnect
 from quorate.app.database.standby import Unconfirmed
 from quorate.errors import QuorateError

@@ -11,7 +11,7 @@ from django.core import checks
 from django.db import connections
 
 from quorate.app import App
-from quorate.app.core.django_tests import is_django_test
+from quorate.app.common.django_tests import is_django_test
 from quorate.app.django.connections import configured_url, dialect_of, manage_connections, url
 from quorate.app.django.pools import THREADS, count_connections, find_small_pools
 from quorate.client.urls import is_postgres

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from quorate.aio import Client, Session
 from quorate.api import op
+from quorate.app.common.batches import guarded_rows_max, in_batches
 from quorate.app.core._core import slot_of
-from quorate.app.core.batches import guarded_rows_max, in_batches
 from quorate.app.core.records.slots import Declaration, SlotId
 from quorate.app.placement.claims import create_claims, delete_claims
 from quorate.app.state.scan import scan_keys

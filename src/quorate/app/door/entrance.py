@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from quorate.aio import Client, Session
 from quorate.api import op
-from quorate.app.core.batches import guarded_rows_max, in_batches
+from quorate.app.common.batches import guarded_rows_max, in_batches
 from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.slots import Declaration
 from quorate.app.door.conversion import CONVERTER, POLL_SECONDS, PROGRESS, Conversion, read_progress

@@ -14,7 +14,7 @@ from typing import Final, final
 
 import msgspec
 
-from quorate.app.core.batches import read_each
+from quorate.app.common.batches import read_each
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.runs import is_for_next_owner
 from quorate.app.core.records.slots import Slot

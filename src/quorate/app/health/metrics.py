@@ -22,7 +22,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, final
 
-from quorate._forks import after_fork
+from quorate._process.forks import after_fork
 from quorate.app.core._core import BUCKETS, BaseCallStatistics, Histogram
 from quorate.app.health.monitor import HealthMonitor
 from quorate.app.health.queue_metrics import LABELED_TASKS_MAX, collect_queues

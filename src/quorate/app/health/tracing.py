@@ -16,7 +16,7 @@ from typing import Any, Final, final
 from opentelemetry import context, propagate, trace
 from opentelemetry.trace import Span, SpanKind, StatusCode, TracerProvider
 
-from quorate.app.core.variables import current_headers
+from quorate.app.common.variables import current_headers
 from quorate.app.model.extensions import CallInfo, Finish, Observer, Outgoing, outcome_of
 from quorate.errors import CallFailed
 from quorate.version import __version__

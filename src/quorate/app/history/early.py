@@ -15,7 +15,7 @@ from typing import Final, final
 
 from quorate.aio import Client
 from quorate.app.calling.caller import Caller
-from quorate.app.core.repeats import Repeats
+from quorate.app.common.repeats import Repeats
 from quorate.app.history.figures import RUN_KEYS
 from quorate.app.history.oldest import OldestRuns
 from quorate.app.history.requests import EraseRuns, split_by_slot

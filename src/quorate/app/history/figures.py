@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from quorate.app.core.batches import read_each
+from quorate.app.common.batches import read_each
 from quorate.app.core.records.head import decode_head
 from quorate.app.health.growth import StoreGrowth
 from quorate.app.health.status import Backlog, HistorySize

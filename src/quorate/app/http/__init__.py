@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from quorate.app.application import App
-from quorate.app.core.durations import DefaultTimeout, Duration, to_seconds
+from quorate.app.common.durations import DefaultTimeout, Duration, to_seconds
 from quorate.app.http.endpoint import Authorize, RouteHandler, serve_by_verb
 from quorate.app.http.events import RequestCounter
 from quorate.app.http.openapi import describe_route

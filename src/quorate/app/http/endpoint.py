@@ -14,7 +14,7 @@ from fastapi import Request, Response
 from starlette.concurrency import run_in_threadpool
 from starlette.requests import ClientDisconnect
 
-from quorate.app.core.transient import is_transient
+from quorate.app.common.transient import is_transient
 from quorate.app.http.events import (
     COMMENT,
     MEDIA_TYPE,

@@ -13,7 +13,7 @@ from fastapi import Response
 from starlette.requests import ClientDisconnect
 from starlette.types import Receive, Scope, Send
 
-from quorate.app.core.entropy import random_fraction
+from quorate.app.common.entropy import random_fraction
 from quorate.app.http.problems import HttpProblem, problem_of
 from quorate.app.model.extensions import Extensions
 from quorate.errors import ConnectionLost

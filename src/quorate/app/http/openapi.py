@@ -10,9 +10,9 @@ from quorate.app.http.operations import Operation, RunStatus
 from quorate.app.http.parsing import IDEMPOTENCY_KEY, WAIT_SECONDS_MAX, is_text
 from quorate.app.http.problems import MEDIA_TYPE, TYPES
 from quorate.app.http.schemas import Schema, Schemas
-from quorate.app.values.annotations import NO_DEFAULT
 from quorate.app.workflows.outputs import Retried
 from quorate.errors import ConfigError
+from quorate.values.annotations import NO_DEFAULT
 
 __all__ = ["describe_route"]
 

@@ -18,12 +18,12 @@ from quorate.app.model.definition import Definition
 from quorate.app.model.members import members_of
 from quorate.app.model.methods import Kind, Method
 from quorate.app.tasks.task import Task, workflow_of
-from quorate.app.values.annotations import Field
 from quorate.app.values.codec import Codec
 from quorate.app.workflows.handle import Signal
 from quorate.app.workflows.outputs import Output
 from quorate.app.workflows.replay.program import Program
 from quorate.errors import ConfigError
+from quorate.values.annotations import Field
 
 __all__ = ["Operation", "RunPage", "RunStatus", "find_operations"]
 

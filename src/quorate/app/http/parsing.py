@@ -24,10 +24,10 @@ from quorate.app.http.operations import Operation
 from quorate.app.http.problems import HttpProblem, invalid
 from quorate.app.http.schemas import Schemas
 from quorate.app.model.allow import HttpCall
-from quorate.app.values.annotations import fields_of, is_record
 from quorate.app.values.json import InvalidField, parse_json, read_arguments, read_value
 from quorate.app.workflows.workflow import ID_BYTES_MAX
 from quorate.errors import InvalidArgument
+from quorate.values.annotations import fields_of, is_record
 
 __all__ = ["IDEMPOTENCY_KEY", "WAIT_SECONDS_MAX", "BodyLimits", "ParsedRequest", "RequestParser", "is_text"]
 

@@ -21,9 +21,9 @@ from pydantic_core import core_schema
 
 from quorate.app.application import App
 from quorate.app.http.results import adapter_for, remove_excluded
-from quorate.app.values.annotations import class_of, is_record, members, name_of, parts
 from quorate.errors import ConfigError
-from quorate.mapping import models
+from quorate.values import models
+from quorate.values.annotations import class_of, is_record, members, name_of, parts
 
 __all__ = ["Schema", "Schemas"]
 

@@ -18,9 +18,9 @@ from typing import Any, Final, cast, final
 
 from msgspec.structs import replace
 
-from quorate.app.core.entropy import random_id
+from quorate.app.common.entropy import random_id
+from quorate.app.common.repeats import Repeats
 from quorate.app.core.records.slots import SlotId
-from quorate.app.core.repeats import Repeats
 from quorate.app.indexes.builds import Build, Builds, Misfit, RecordWrite, plan, read_builds, watched_builds, write_each
 from quorate.app.indexes.client import IndexClient
 from quorate.app.indexes.requests import Prepare, Reindex, Reindexed

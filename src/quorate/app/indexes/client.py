@@ -10,7 +10,7 @@ import msgspec
 
 from quorate.app.calling.caller import Caller
 from quorate.app.calling.outage_wait import begin_outage_wait
-from quorate.app.core.entropy import random_fraction
+from quorate.app.common.entropy import random_fraction
 from quorate.app.core.records.wire import ADMIN, Call, Reply
 from quorate.app.indexes.requests import IndexRequest
 from quorate.app.model.context import current

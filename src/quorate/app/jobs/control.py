@@ -8,7 +8,7 @@ import time
 from typing import Any, Final, NoReturn, final
 
 from quorate.app.calling.caller import Caller
-from quorate.app.core.durations import CALL_TIMEOUT
+from quorate.app.common.durations import CALL_TIMEOUT
 from quorate.app.core.records.slots import Offer
 from quorate.app.jobs.component import define_jobs
 from quorate.app.jobs.record import Record

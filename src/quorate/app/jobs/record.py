@@ -14,7 +14,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
-from quorate.app.core.durations import Duration
+from quorate.app.common.durations import Duration
 from quorate.app.jobs.schedule import Schedule
 from quorate.errors import ConfigError
 from quorate.ring import hash64

@@ -15,7 +15,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
 from cronsim import CronSim, CronSimError
 
-from quorate.app.core.durations import Duration
+from quorate.app.common.durations import Duration
 from quorate.app.core.records.slots import Timing
 from quorate.errors import ConfigError
 

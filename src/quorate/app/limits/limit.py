@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, final
 
+from quorate.app.common.durations import CALL_TIMEOUT, Duration, to_seconds
 from quorate.app.core._core import StepContext
-from quorate.app.core.durations import CALL_TIMEOUT, Duration, to_seconds
 from quorate.app.core.records.slots import Declaration
 from quorate.app.limits.client import LimitClients, Ticket
 from quorate.app.limits.records import PREFIX, Bounds, LimitStatus, check_group, check_priority

@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from quorate.app.core.names import is_printable
+from quorate.app.common.names import is_printable
 from quorate.errors import InvalidArgument
 
 __all__ = [

@@ -38,8 +38,8 @@ from typing import Final
 
 import msgspec
 
+from quorate.app.common.batches import in_batches
 from quorate.app.core._core import Batch, Changes, new_message_id
-from quorate.app.core.batches import in_batches
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.limits.client import HEARTBEAT_SECONDS, LimitClients
 from quorate.app.limits.queue import WaitQueue

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, overload
 
-from quorate.app.core.durations import CALL_TIMEOUT, Duration
+from quorate.app.common.durations import CALL_TIMEOUT, Duration
 from quorate.app.model.clock import Alarm
 from quorate.app.model.state import State
 from quorate.errors import ConfigError

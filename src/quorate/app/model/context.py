@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, Final
 
+from quorate.app.common.variables import current_headers
 from quorate.app.core._core import Context, current
-from quorate.app.core.variables import current_headers
 from quorate.app.model.clock import Clock
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.outages import OutageDetector

@@ -13,8 +13,8 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, final, g
 
 import msgspec
 
+from quorate.app.common.durations import Duration, to_seconds
 from quorate.app.core._core import KEY_BYTES_MAX, BaseDefinition, slot_of
-from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.slots import Declaration, Offer, Slot
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime, current

@@ -7,11 +7,11 @@ from typing import Any, Final, final
 
 from quorate.app.core._core import digest_of_scalars
 from quorate.app.core.records.call_id import CallId
-from quorate.app.values.annotations import NO_DEFAULT, Field
 from quorate.app.values.codec import Codec
-from quorate.app.values.fidelity import SCALARS, has_untyped_parts, is_equal
 from quorate.app.values.shapes import OldDigestTest, Shapes, is_comparable_without_shape
-from quorate.mapping import models
+from quorate.values import models
+from quorate.values.annotations import NO_DEFAULT, Field
+from quorate.values.fidelity import SCALARS, has_untyped_parts, is_equal
 
 __all__ = ["ArgumentDigests"]
 

@@ -9,8 +9,8 @@ from typing import Any, Final, TypeAlias, final
 
 import msgspec
 
+from quorate.app.common.variables import current_headers
 from quorate.app.core._core import BaseExtensions
-from quorate.app.core.variables import current_headers
 from quorate.app.values.checks import Checks
 from quorate.app.values.codec import Codec
 from quorate.app.values.exceptions import Exceptions

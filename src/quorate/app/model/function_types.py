@@ -13,10 +13,10 @@ from types import GenericAlias, SimpleNamespace
 from typing import Any, Final, ParamSpecArgs, ParamSpecKwargs, final, get_args, get_origin, get_type_hints
 
 from quorate.app.model.introspection import read_annotations
-from quorate.app.values.annotations import NO_DEFAULT, Field, ambiguities
 from quorate.app.values.codec import Codec
 from quorate.app.values.defaults import admit_default, refused_defaults
 from quorate.errors import ConfigError
+from quorate.values.annotations import NO_DEFAULT, Field, ambiguities
 
 __all__ = ["FunctionTypes"]
 

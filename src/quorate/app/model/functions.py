@@ -13,8 +13,8 @@ from datetime import UTC, datetime
 from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Final
 
+from quorate.app.common.variables import current
 from quorate.app.core._core import StepContext
-from quorate.app.core.variables import current
 from quorate.app.model.clock import outside_clock
 from quorate.app.model.context import Context
 from quorate.app.model.extensions import CallInfo

@@ -14,10 +14,10 @@ from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime
 from quorate.app.model.listing import Listing
 from quorate.app.model.search import PAGE_ROWS, Count, Find, Hit, KeyPage, ListKeys, Page, Query
-from quorate.app.values.annotations import name_of
 from quorate.app.values.hidden import conceal_error
 from quorate.app.values.terms import Scalar, Term, encode_part
 from quorate.errors import ConfigError, InvalidArgument
+from quorate.values.annotations import name_of
 
 __all__ = ["BoundIndex", "Index", "Matches", "check_limit", "indexes_of", "list_keys"]
 

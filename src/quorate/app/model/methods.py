@@ -27,24 +27,24 @@ from typing import (
 import msgspec
 
 from quorate._switches import check_switch
+from quorate.app.common.durations import Duration, to_seconds
 from quorate.app.core._core import ARGUMENTS_BYTES_MAX, BaseMethod
-from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.model.digests import ArgumentDigests
 from quorate.app.model.function_types import FunctionTypes
 from quorate.app.model.functions import call_function
 from quorate.app.model.introspection import read_signature
 from quorate.app.model.retry import Retry
-from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, parts
 from quorate.app.values.checks import Checks
 from quorate.app.values.codec import Codec
-from quorate.app.values.fidelity import is_equal
 from quorate.app.values.flags import copy_flags
 from quorate.app.values.generated import generated_paths, mark_generated
 from quorate.app.values.hidden import conceal, conceal_error, create_marking_function, needs_concealing
 from quorate.app.values.signatures import dropped_arguments, signature_of
 from quorate.app.values.tuples import ignoring_removed_fields, without_removed_fields
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Unsupported
-from quorate.mapping import models
+from quorate.values import models
+from quorate.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, parts
+from quorate.values.fidelity import is_equal
 
 __all__ = [
     "Kind", "Method", "call", "cast", "get_method_options", "read", "starts_run", "stream", "tolerates_duplicates",

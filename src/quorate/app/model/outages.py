@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, NamedTuple, final
 
-from quorate.app.core.transient import is_transient
+from quorate.app.common.transient import is_transient
 from quorate.errors import QuorateError
 
 __all__ = ["SILENT_SECONDS", "OutageDetector", "OutageSources"]

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, final
 
-from quorate.app.core.durations import Duration, to_seconds
-from quorate.app.core.entropy import random_fraction
+from quorate.app.common.durations import Duration, to_seconds
+from quorate.app.common.entropy import random_fraction
 from quorate.app.model.clock import Clock
 from quorate.app.values.exceptions import members_of
 from quorate.errors import InvalidArgument

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, Final, Literal, NamedTuple, final
 
-from quorate._system import thread_clock
+from quorate._process.system import thread_clock
 from quorate.app.core._core import Deadlines
 from quorate.app.model.thread_activity import ThreadActivity
 from quorate.errors import NoQuorum, Overloaded

@@ -13,7 +13,7 @@ import asyncio
 import datetime
 from typing import Final
 
-from quorate._fork_delay import delay_forks, lazy_import
+from quorate._process.fork_delay import delay_forks, lazy_import
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.placement.table import CERTIFICATES, Table

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from quorate.aio import Client, Session
 from quorate.api import op
-from quorate.app.core.batches import ZOOKEEPER_GUARDED_ROWS_MAX, guarded_rows_max, in_batches
+from quorate.app.common.batches import ZOOKEEPER_GUARDED_ROWS_MAX, guarded_rows_max, in_batches
 from quorate.app.core.records.slots import CLAIMS, SlotId, claim_key
 from quorate.app.stores.reserve import with_reserve
 from quorate.errors import QuorateError

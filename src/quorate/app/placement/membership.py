@@ -22,10 +22,10 @@ import msgspec
 
 from quorate.aio import Client, Session
 from quorate.api import op
-from quorate.app.core.batches import guarded_rows_max, in_batches
+from quorate.app.common.batches import guarded_rows_max, in_batches
+from quorate.app.common.repeats import Repeats
 from quorate.app.core.records.slots import Claim, Declaration, Offer, SlotId
 from quorate.app.core.records.wire import HandOver, Reply, SendAnswer
-from quorate.app.core.repeats import Repeats
 from quorate.app.placement.capacity import SessionCapacity
 from quorate.app.placement.claims import (
     create_claims,

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final
 
-from quorate.app.core.batches import guarded_rows_max, in_batches
+from quorate.app.common.batches import guarded_rows_max, in_batches
 from quorate.app.core.records.slots import Declaration, Slot, SlotId
 from quorate.app.placement.jobs import place_jobs, without_outdated
 from quorate.app.placement.table import PLANS, Candidates, Table, Worker

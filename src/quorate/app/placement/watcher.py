@@ -10,7 +10,7 @@ from typing import Final, final
 
 from quorate.aio import Client
 from quorate.api.watch import POLL_SECONDS, WatchedHistory
-from quorate.app.core.repeats import Repeats
+from quorate.app.common.repeats import Repeats
 from quorate.app.placement.table import LIVE, WORKERS, Table, Worker, decode_worker
 from quorate.app.stores.binding import postgres_of
 from quorate.backends.service import KeyRow

@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable
 from datetime import datetime
 from typing import Any, Final, final
 
+from quorate.app.common.durations import Duration, to_seconds
 from quorate.app.core._core import InThisTask, new_message, set_collected
-from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.model.component import Component
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.invocation import Hold, Holder, InternalCall, Invocation, Refused

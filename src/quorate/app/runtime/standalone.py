@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from quorate.app.core.variables import current_headers
+from quorate.app.common.variables import current_headers
 from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.extensions import CallInfo, Proceed
 from quorate.app.model.functions import resolve

@@ -12,9 +12,9 @@ from operator import attrgetter
 from typing import Any, Final, final
 from weakref import WeakSet
 
+from quorate.app.common.durations import FOREVER_SECONDS
+from quorate.app.common.variables import current_headers
 from quorate.app.core._core import Starter
-from quorate.app.core.durations import FOREVER_SECONDS
-from quorate.app.core.variables import current_headers
 from quorate.app.model.context import current
 from quorate.app.stats.sentry import fork_sentry_scopes
 

@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterable
 from types import CodeType
 from typing import Any, Final, final
 
-from quorate._inherited import DaemonThread
-from quorate._system import thread_clock
+from quorate._process.inherited import DaemonThread
+from quorate._process.system import thread_clock
 from quorate.app.model.thread_activity import ThreadActivity, ThreadCall
 from quorate.app.runtime._stacks import FrameCopy, copy_stack
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any, Final, final, overload
 
-from quorate.app.core.durations import CALL_TIMEOUT
-from quorate.app.core.names import is_printable
+from quorate.app.common.durations import CALL_TIMEOUT
+from quorate.app.common.names import is_printable
 from quorate.app.model.definition import Definition
 from quorate.app.model.listing import Listing
 from quorate.app.schedules.records import ScheduleStatus, Terms, status_of

@@ -16,8 +16,8 @@ from typing import ClassVar, Final
 
 import msgspec
 
+from quorate.app.common.durations import FOREVER_SECONDS
 from quorate.app.core._core import new_message_id
-from quorate.app.core.durations import FOREVER_SECONDS
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.core.records.slots import Declaration

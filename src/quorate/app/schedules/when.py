@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import tzinfo
 from typing import Final, final
 
-from quorate.app.core.durations import Duration
+from quorate.app.common.durations import Duration
 from quorate.app.core.records.slots import Timing
 from quorate.app.jobs.record import JobPolicy, Missed, Overlap, create_policy
 from quorate.app.jobs.schedule import CronRule, IntervalRule, Schedule, schedule_of

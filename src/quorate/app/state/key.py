@@ -17,13 +17,13 @@ from typing import Final, final
 
 import msgspec
 
+from quorate.app.common.entropy import random_bits
+from quorate.app.common.transient import is_transient
 from quorate.app.core._core import BaseKeyState, Batch, Changes, TooLarge, Window, encode_head
-from quorate.app.core.entropy import random_bits
 from quorate.app.core.records.head import EMPTY, Head, Result, decode_head
 from quorate.app.core.records.rows import BUNDLE
 from quorate.app.core.records.runs import BACKLOG
 from quorate.app.core.records.slots import SlotId
-from quorate.app.core.transient import is_transient
 from quorate.app.model.clock import Clock
 from quorate.app.state.indexer import Indexer
 from quorate.app.state.store import TIMED, Address, Commit, Entry, Kind, StateStore, scan_page

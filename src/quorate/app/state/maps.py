@@ -17,10 +17,10 @@ from quorate.app.model.listing import Listing
 from quorate.app.model.state import StateMap
 from quorate.app.state.key import KeyState, MapReader
 from quorate.app.state.store import Entry, Kind, scan_back
-from quorate.app.values.annotations import name_of
 from quorate.app.values.hidden import conceal_error
 from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument, Rejected
+from quorate.values.annotations import name_of
 
 __all__ = ["StoredMap"]
 

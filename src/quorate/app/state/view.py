@@ -32,9 +32,9 @@ from quorate.app.state.key import KeyState
 from quorate.app.state.maps import StoredMap
 from quorate.app.state.results import find_result, make_room, result_entry, spill
 from quorate.app.state.store import Entry
-from quorate.app.values.annotations import name_of
 from quorate.app.values.hidden import conceal_error
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, Overloaded, QuorateError, Rejected, Unsupported
+from quorate.values.annotations import name_of
 
 __all__ = ["StateView"]
 

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import msgspec
 
-from quorate._fork_delay import lazy_import
+from quorate._process.fork_delay import lazy_import
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.core.entropy import random_id
+from quorate.app.common.entropy import random_id
 from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.slots import Declaration, SlotId
 from quorate.app.state.store import BulkStore, StateStore

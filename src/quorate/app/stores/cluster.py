@@ -29,8 +29,8 @@ from urllib.parse import quote, unquote, unquote_to_bytes
 
 from quorate.aio import Client
 from quorate.api import op
+from quorate.app.common.batches import read_each
 from quorate.app.core._core import FULL_COMMITS, GROUP_BYTES_MAX, BaseClusterStore, encode_entry, entry_row
-from quorate.app.core.batches import read_each
 from quorate.app.core.records.runs import BACKLOG, ERASURE, erasure_name
 from quorate.app.core.records.slots import Declaration, Slot, SlotId, claim_key
 from quorate.app.state.store import (

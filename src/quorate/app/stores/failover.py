@@ -23,7 +23,7 @@ import msgspec
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.core.entropy import random_id
+from quorate.app.common.entropy import random_id
 from quorate.app.core.records.slots import CLAIMS
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.errors import ConfigError, Indeterminate, NotHappened, Unreachable, Unsupported

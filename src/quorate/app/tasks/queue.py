@@ -12,8 +12,8 @@ from quorate.aio import Client
 from quorate.api import op
 from quorate.app.calling.caller import Caller
 from quorate.app.calling.outage_wait import begin_outage_wait
-from quorate.app.core.durations import Duration, to_seconds
-from quorate.app.core.names import list_names
+from quorate.app.common.durations import Duration, to_seconds
+from quorate.app.common.names import list_names
 from quorate.app.core.records.slots import BEHIND_SECONDS
 from quorate.app.model.context import current
 from quorate.app.placement.table import PAUSES

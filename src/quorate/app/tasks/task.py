@@ -23,13 +23,13 @@ from typing import (
 
 import msgspec
 
-from quorate._forks import after_fork
+from quorate._process.forks import after_fork
 from quorate.app.calling.detached import DetachedCaller
+from quorate.app.common.durations import CALL_TIMEOUT, Duration, to_seconds
+from quorate.app.common.variables import DirectCall, direct_call
 from quorate.app.core._core import Step, StepContext, new_message, new_message_id
-from quorate.app.core.durations import CALL_TIMEOUT, Duration, to_seconds
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.messages import StoredMessage
-from quorate.app.core.variables import DirectCall, direct_call
 from quorate.app.limits.limit import Limit
 from quorate.app.model.context import Context, current
 from quorate.app.model.function_types import FunctionTypes
@@ -42,7 +42,6 @@ from quorate.app.tasks.children.pool import GRACE_SECONDS, run_in_process
 from quorate.app.tasks.intake.enqueuing import Enqueuer, Enqueuing, Recorder
 from quorate.app.tasks.queue import TaskQueue
 from quorate.app.tasks.variadic import VariadicParameters, is_variadic
-from quorate.app.values.annotations import NO_DEFAULT, Field
 from quorate.app.values.codec import Codec
 from quorate.app.values.hidden import needs_concealing
 from quorate.app.values.shapes import has_default
@@ -54,7 +53,8 @@ from quorate.app.workflows.workflow import Workflow, check_run_id
 from quorate.client.reporting.exits import hides_locals
 from quorate.client.reporting.frames import hide_own_locals
 from quorate.errors import ConfigError, InvalidArgument, Unreachable
-from quorate.mapping import models
+from quorate.values import models
+from quorate.values.annotations import NO_DEFAULT, Field
 
 __all__ = [
     "AsyncTask", "PlainTask", "Task", "TaskDecorator", "TaskDefaults", "TaskHandle", "TaskOptions",

@@ -6,8 +6,8 @@ import ssl
 from collections.abc import Mapping
 from typing import Final, final
 
-from quorate._fork_delay import delay_forks
-from quorate._system import private_file
+from quorate._process.fork_delay import delay_forks
+from quorate._process.system import private_file
 from quorate.engine.handshakes import ForkSafeTls
 
 __all__ = ["Encryption"]

@@ -26,8 +26,8 @@ from typing import Any, Final, cast, final
 
 import msgspec
 
-from quorate._fork_delay import delay_forks
-from quorate._system import TCP_KEEPIDLE
+from quorate._process.fork_delay import delay_forks
+from quorate._process.system import TCP_KEEPIDLE
 from quorate.app.core.records.processes import LifeSign, WorkerProcess, process_id
 from quorate.app.core.records.wire import Challenge, decode_greeting
 from quorate.app.transport.encryption import Encryption

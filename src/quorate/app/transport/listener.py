@@ -20,9 +20,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, final
 
-from quorate._fork_delay import delay_forks
-from quorate._system import TCP_KEEPIDLE
-from quorate.app.core.forks import close_in_forks
+from quorate._process.fork_delay import delay_forks
+from quorate._process.system import TCP_KEEPIDLE
+from quorate.app.common.forks import close_in_forks
 
 __all__ = ["Listener", "Visitor", "set_keepalive"]
 

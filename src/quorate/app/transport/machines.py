@@ -12,7 +12,7 @@ import os
 from typing import Final
 
 from quorate import aio
-from quorate._system import identify_network
+from quorate._process.system import identify_network
 from quorate.api import node as threaded
 
 __all__ = ["describe_machine", "has_taken_over_node", "is_same_network"]

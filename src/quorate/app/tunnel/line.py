@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final, final
 
 from quorate._untraced import starts_no_trace
-from quorate.app.core.forks import close_in_forks
+from quorate.app.common.forks import close_in_forks
 from quorate.app.tunnel.keepalives import receives_keepalives
 from quorate.app.tunnel.signs import FIND_ENDS, Ends, has_remote_proxy, life_sign_sql
 from quorate.app.tunnel.table import CHANNEL, EXCHANGE

@@ -19,8 +19,8 @@ from typing import Final, final
 
 import msgspec
 
-from quorate._system import lease_clock
-from quorate.app.core.forks import close_in_forks
+from quorate._process.system import lease_clock
+from quorate.app.common.forks import close_in_forks
 from quorate.app.core.records.processes import process_id
 from quorate.app.tunnel.line import Fetch, TunnelConnection
 from quorate.app.tunnel.stream import Packet, TunnelStream, reset_packet

@@ -1,4 +1,4 @@
-"""Encodes a value only if it can be read back unchanged; see :mod:`fidelity` for what counts as a change."""
+"""Encodes a value only if it reads back unchanged; ``quorate.values.fidelity`` says what counts as a change."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ from typing import Any, Final, Union, final, get_args, get_origin, get_type_hint
 import msgspec
 
 from quorate._nesting import DepthLimit
-from quorate.app.values.annotations import class_of, is_record, members, name_of
 from quorate.app.values.codec import Codec
-from quorate.app.values.fidelity import (
+from quorate.app.values.hidden import UNKNOWN, conceal_error, create_marking_function, mark
+from quorate.values import models
+from quorate.values.annotations import class_of, is_record, members, name_of
+from quorate.values.fidelity import (
     SCALARS,
     contents,
     find_changes,
@@ -26,8 +28,6 @@ from quorate.app.values.fidelity import (
     is_equal,
     may_change,
 )
-from quorate.app.values.hidden import UNKNOWN, conceal_error, create_marking_function, mark
-from quorate.mapping import models
 
 __all__ = ["DECODING_ERRORS", "Checks"]
 

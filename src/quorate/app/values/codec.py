@@ -19,11 +19,11 @@ from typing import Any, Final, NamedTuple, final, get_args, get_origin
 import msgspec
 
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.values.annotations import class_of, members
-from quorate.app.values.fidelity import SCALARS, find_changes, is_equal
 from quorate.app.values.hidden import mark_dump
 from quorate.errors import ConfigError
-from quorate.mapping import models
+from quorate.values import models
+from quorate.values.annotations import class_of, members
+from quorate.values.fidelity import SCALARS, find_changes, is_equal
 
 __all__ = ["Codec", "custom_classes", "with_base_classes"]
 

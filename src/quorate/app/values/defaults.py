@@ -15,8 +15,8 @@ from typing import Any, Final, Literal, TypeVar, Union, get_args
 import msgspec
 
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, members, name_of, parts
 from quorate.app.values.codec import Codec, custom_classes
+from quorate.values.annotations import NO_DEFAULT, Field, class_of, fields_of, members, name_of, parts
 
 __all__ = ["admit_default", "refused_defaults"]
 

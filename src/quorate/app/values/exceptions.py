@@ -27,11 +27,10 @@ from uuid import UUID
 import msgspec
 
 from quorate._nesting import check_depth
+from quorate.app.common.transient import is_transient
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.core.transient import is_transient
 from quorate.app.values.checks import DECODING_ERRORS
 from quorate.app.values.codec import Codec
-from quorate.app.values.fidelity import SCALARS, contents, is_equal
 from quorate.app.values.hidden import conceal, mark
 from quorate.client.reporting.exits import hide_locals_in_record
 from quorate.client.reporting.frames import free_locals, members_of
@@ -48,7 +47,8 @@ from quorate.errors import (
     Unsupported,
 )
 from quorate.limits import VALUE_BYTES_MAX
-from quorate.mapping import models
+from quorate.values import models
+from quorate.values.fidelity import SCALARS, contents, is_equal
 
 __all__ = [
     "Exceptions",

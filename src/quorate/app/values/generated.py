@@ -11,9 +11,9 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any, final
 
-from quorate.app.values.annotations import fields_of, is_record
-from quorate.app.values.fidelity import SCALARS
-from quorate.mapping import models
+from quorate.values import models
+from quorate.values.annotations import fields_of, is_record
+from quorate.values.fidelity import SCALARS
 
 __all__ = ["generated_paths", "is_generated", "mark_generated", "may_be_generated"]
 

@@ -19,7 +19,8 @@ from typing import Any, Final, NamedTuple, TypeVar, final, get_args
 import msgspec
 
 from quorate.app.values import flags
-from quorate.app.values.annotations import (
+from quorate.values import models
+from quorate.values.annotations import (
     cached_by_annotation,
     class_of,
     fields_of,
@@ -28,8 +29,7 @@ from quorate.app.values.annotations import (
     parts,
     sends_other_keys,
 )
-from quorate.app.values.fidelity import SCALARS, contents, item_kinds
-from quorate.mapping import models
+from quorate.values.fidelity import SCALARS, contents, item_kinds
 
 __all__ = [
     "MASK",

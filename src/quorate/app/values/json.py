@@ -31,13 +31,13 @@ from typing import Annotated, Any, Final, Literal, Protocol, TypeAlias, final, g
 
 import msgspec
 
-from quorate.app.core.entropy import random_id
-from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, members
+from quorate.app.common.entropy import random_id
 from quorate.app.values.codec import Codec
-from quorate.app.values.fidelity import item_kinds
 from quorate.app.values.hidden import MASK, conceal, conceal_encoded, has_masked_secret
 from quorate.errors import InvalidArgument
-from quorate.mapping import models
+from quorate.values import models
+from quorate.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, members
+from quorate.values.fidelity import item_kinds
 
 __all__ = [
     "InvalidField", "Number", "from_json", "key_fields", "key_of", "parse_json", "parse_word", "read_arguments",

@@ -26,12 +26,12 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, final, get_args
 import msgspec
 
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, members, parts
 from quorate.app.values.codec import Codec
-from quorate.app.values.fidelity import SCALARS, contents, has_untyped_parts, is_equal, item_kinds
 from quorate.app.values.generated import is_generated, may_be_generated
 from quorate.app.values.signatures import constant_default
-from quorate.mapping import models
+from quorate.values import models
+from quorate.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, members, parts
+from quorate.values.fidelity import SCALARS, contents, has_untyped_parts, is_equal, item_kinds
 
 __all__ = ["OldDigestTest", "Shapes", "has_default", "has_varying", "is_comparable_without_shape"]
 

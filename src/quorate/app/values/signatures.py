@@ -19,7 +19,9 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.values.annotations import (
+from quorate.app.values.codec import Codec
+from quorate.values import models
+from quorate.values.annotations import (
     NO_DEFAULT,
     Field,
     cached_by_annotation,
@@ -29,9 +31,7 @@ from quorate.app.values.annotations import (
     parts,
     sends_other_keys,
 )
-from quorate.app.values.codec import Codec
-from quorate.app.values.fidelity import SCALARS, is_equal
-from quorate.mapping import models
+from quorate.values.fidelity import SCALARS, is_equal
 
 __all__ = ["constant_default", "dropped_arguments", "signature_of"]
 

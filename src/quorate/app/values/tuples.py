@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 
 from quorate.app.values import flags
-from quorate.app.values.annotations import cached_by_annotation, class_of, fields_of, is_record, members, parts
-from quorate.app.values.fidelity import item_kinds
+from quorate.values.annotations import cached_by_annotation, class_of, fields_of, is_record, members, parts
+from quorate.values.fidelity import item_kinds
 
 __all__ = ["ignoring_removed_fields", "without_removed_fields"]
 

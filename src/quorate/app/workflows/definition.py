@@ -8,7 +8,7 @@ from types import FunctionType, GenericAlias
 from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin
 
 from quorate._switches import refuse_boolean
-from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.common.durations import Duration, to_seconds
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.core.records.slots import Declaration
 from quorate.app.limits.limit import Limit

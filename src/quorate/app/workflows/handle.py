@@ -19,11 +19,11 @@ import msgspec
 from quorate.app.calling.arrival import wait_for_run
 from quorate.app.calling.outage_wait import begin_outage_wait, within_timeout
 from quorate.app.calling.reference import Reference
+from quorate.app.common.durations import FOREVER_SECONDS, Duration, to_seconds
+from quorate.app.common.transient import is_transient
 from quorate.app.core._core import new_message
-from quorate.app.core.durations import FOREVER_SECONDS, Duration, to_seconds
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.runs import JournalEntry
-from quorate.app.core.transient import is_transient
 from quorate.app.limits.records import check_group, check_priority
 from quorate.app.model.clock import outside_clock
 from quorate.app.model.context import current

@@ -9,9 +9,9 @@ import logging
 from collections.abc import Callable
 
 from quorate.app.model.context import current
-from quorate.app.values.fidelity import SCALARS
 from quorate.app.workflows.replay.program import StepContext
 from quorate.app.workflows.replay.replay import Replay, RunContext
+from quorate.values.fidelity import SCALARS
 
 __all__ = ["is_replaying", "logger"]
 

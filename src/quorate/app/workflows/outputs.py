@@ -13,7 +13,7 @@ from typing import Any, Final, Generic, TypeVar, final, overload
 import msgspec
 
 from quorate.app.calling.outage_wait import begin_outage_wait
-from quorate.app.core.transient import is_transient
+from quorate.app.common.transient import is_transient
 from quorate.app.model.context import current
 from quorate.app.model.methods import Method, read
 from quorate.app.values.codec import Codec

@@ -21,8 +21,8 @@ from typing import (
     overload,
 )
 
-from quorate.app.core.durations import CALL_TIMEOUT, Duration, to_seconds
-from quorate.app.core.variables import DirectCall, direct_call
+from quorate.app.common.durations import CALL_TIMEOUT, Duration, to_seconds
+from quorate.app.common.variables import DirectCall, direct_call
 from quorate.app.limits.limit import Limit
 from quorate.app.model.context import current
 from quorate.app.model.methods import Decorator, call

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from typing import Any, Final, final
 
 from quorate._durations import parse_duration
-from quorate._inherited import DaemonThread, rest_if_forked
-from quorate._system import lease_clock
+from quorate._process.inherited import DaemonThread, rest_if_forked
+from quorate._process.system import lease_clock
 from quorate.backends.consul.names import id_of
 from quorate.backends.consul.reader import not_consul
 from quorate.backends.consul.wire import Agents, Answer

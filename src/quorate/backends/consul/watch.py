@@ -9,7 +9,7 @@ import json
 import time
 from typing import Final, final
 
-from quorate._inherited import DaemonThread
+from quorate._process.inherited import DaemonThread
 from quorate.backends.consul.blocking import BlockingQuery
 from quorate.backends.consul.changes import AnswerComparer
 from quorate.backends.consul.names import path_of, request_of, rows_of

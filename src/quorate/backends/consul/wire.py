@@ -20,7 +20,7 @@ import threading
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, final
 
-from quorate._inherited import DaemonThread, block_sigpipe, rest_if_forked
+from quorate._process.inherited import DaemonThread, block_sigpipe, rest_if_forked
 from quorate.backends.reply import Reply
 from quorate.engine.handshakes import start_tls
 from quorate.engine.slot import Slot

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, final
 from urllib.parse import unquote
 
-from quorate._inherited import DaemonThread, block_sigpipe, rest_if_forked
+from quorate._process.inherited import DaemonThread, block_sigpipe, rest_if_forked
 from quorate.backends.etcd import http2_frames as http2
 from quorate.backends.etcd.http2_frames import frame
 from quorate.engine.handshakes import start_tls

@@ -22,8 +22,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final, final
 
-from quorate._inherited import DaemonThread, rest_if_forked
-from quorate._system import lease_clock
+from quorate._process.inherited import DaemonThread, rest_if_forked
+from quorate._process.system import lease_clock
 from quorate.backends.etcd.channel import MemberChannel
 from quorate.backends.etcd.lease_ids import new_session_id, successor_id
 from quorate.backends.etcd.members import Members

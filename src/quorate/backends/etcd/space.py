@@ -15,7 +15,7 @@ import re
 import time
 from typing import Final, final
 
-from quorate._inherited import DaemonThread
+from quorate._process.inherited import DaemonThread
 from quorate.backends.etcd.channel import MemberChannel
 from quorate.backends.etcd.wire import message
 from quorate.backends.reply import Reply

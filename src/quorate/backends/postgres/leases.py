@@ -28,7 +28,7 @@ import time
 from collections.abc import Callable, Collection, Iterable
 from typing import Final, NamedTuple, final
 
-from quorate._system import lease_clock
+from quorate._process.system import lease_clock
 from quorate.backends.postgres.channel import StatementChannel
 from quorate.backends.postgres.thread import LoopThread, wait_until_set
 from quorate.backends.service import KeyRow

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, final
 
-from quorate._inherited import DaemonThread, block_sigpipe
+from quorate._process.inherited import DaemonThread, block_sigpipe
 from quorate.backends.reply import Reply
 from quorate.engine.slot import Slot
 from quorate.errors import ConnectionLost, Rejected

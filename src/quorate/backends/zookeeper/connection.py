@@ -38,8 +38,8 @@ from kazoo.exceptions import (
 from kazoo.protocol.serialization import Connect, Transaction
 from kazoo.protocol.states import EventType, KazooState, WatchedEvent
 
-from quorate._inherited import DaemonThread
-from quorate._system import lease_clock
+from quorate._process.inherited import DaemonThread
+from quorate._process.system import lease_clock
 from quorate.backends.reply import Reply, carry, failed, no_pause
 from quorate.backends.zookeeper.probes import Address, Probes
 from quorate.backends.zookeeper.wire import AddTreeWatch, Handler, RemoveWatches, decode_event

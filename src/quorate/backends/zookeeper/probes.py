@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from typing import Final, final
 
-from quorate._inherited import DaemonThread
+from quorate._process.inherited import DaemonThread
 
 __all__ = ["Address", "Probes"]
 

@@ -21,7 +21,7 @@ from typing import Any, Final, final
 from kazoo.client import KazooClient
 from kazoo.security import CREATOR_ALL_ACL, OPEN_ACL_UNSAFE, make_digest_acl
 
-from quorate._inherited import DaemonThread, rest_if_forked
+from quorate._process.inherited import DaemonThread, rest_if_forked
 from quorate.backends.reply import Reply, carry, failed, no_pause
 from quorate.backends.service import Session, Use
 from quorate.backends.tls import context_of

@@ -32,8 +32,8 @@ from kazoo.protocol.serialization import (
 )
 from kazoo.protocol.states import EVENT_TYPE_MAP, KeeperState, WatchedEvent, ZnodeStat
 
-from quorate._inherited import block_sigpipe, rest_if_forked
-from quorate._system import HAS_EVENTFD
+from quorate._process.inherited import block_sigpipe, rest_if_forked
+from quorate._process.system import HAS_EVENTFD
 from quorate.engine.handshakes import start_tls
 
 __all__ = [

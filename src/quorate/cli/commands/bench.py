@@ -21,7 +21,7 @@ from typing import Any, Final
 import click
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
-from quorate._system import sync_file
+from quorate._process.system import sync_file
 from quorate.api import op
 from quorate.api.client import Client
 from quorate.api.connect import connect

@@ -15,7 +15,7 @@ from typing import Final
 
 import click
 
-from quorate._system import die_with_parent
+from quorate._process.system import die_with_parent
 from quorate.backends.urls import is_service_url
 from quorate.cli.inputs.connection import client_options, wait_option
 from quorate.cli.output.logs import configure_logging

@@ -14,7 +14,7 @@ from urllib.parse import quote, unquote
 
 import click
 
-from quorate._system import sync_file
+from quorate._process.system import sync_file
 from quorate.cli import visible
 from quorate.cli.inputs.options import PathParam, json_option
 from quorate.cli.inputs.settings import setting

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 from rich.progress import BarColumn, DownloadColumn, Progress, TransferSpeedColumn
 
-from quorate._system import expand_home
+from quorate._process.system import expand_home
 from quorate.cli import visible
 from quorate.cli.data.backup import save_running
 from quorate.cli.inputs.connection import url_option

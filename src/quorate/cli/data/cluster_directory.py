@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from quorate._system import keep_port
+from quorate._process.system import keep_port
 from quorate.errors import ConfigError
 from quorate.version import __version__
 

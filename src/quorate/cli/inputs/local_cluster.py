@@ -7,7 +7,7 @@ import hashlib
 import os
 from pathlib import Path
 
-from quorate._system import temporary_parent
+from quorate._process.system import temporary_parent
 from quorate.cli.data.cluster_directory import running_url
 from quorate.errors import ConfigError
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from quorate._durations import parse_duration
-from quorate._system import expand_home
+from quorate._process.system import expand_home
 
 __all__ = [
     "KEY",

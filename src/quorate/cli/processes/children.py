@@ -15,7 +15,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 
-from quorate._system import ChildGuard
+from quorate._process.system import ChildGuard
 
 __all__ = ["Child", "shell_exit_code", "signal_name", "start_errno", "stop_all"]
 

@@ -8,7 +8,7 @@ import os
 import subprocess
 from collections.abc import Iterator
 
-from quorate._system import ChildGuard
+from quorate._process.system import ChildGuard
 from quorate.engine.python import python_module
 from quorate.errors import ConfigError
 

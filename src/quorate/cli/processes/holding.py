@@ -13,7 +13,7 @@ import signal
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
-from quorate._system import lease_clock, wait_readable
+from quorate._process.system import lease_clock, wait_readable
 from quorate.cli.processes.children import shell_exit_code
 from quorate.cli.processes.signals import do_nothing, handling
 from quorate.cli.processes.supervisor import Supervisor, is_foreground

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable, Iterator
 from types import FrameType
 from typing import Final, NoReturn
 
-from quorate._inherited import restoring_signals
-from quorate._system import wait_readable
+from quorate._process.inherited import restoring_signals
+from quorate._process.system import wait_readable
 
 __all__ = ["TERMINATING", "Signals", "do_nothing", "exit_on_signal", "handling"]
 

@@ -25,7 +25,7 @@ import traceback
 from collections.abc import Sequence
 from typing import Any, Final, NoReturn
 
-from quorate._system import ChildGuard, GroupTie, die_with_parent, lease_clock, poll_child
+from quorate._process.system import ChildGuard, GroupTie, die_with_parent, lease_clock, poll_child
 from quorate.cli.processes.children import start_errno
 from quorate.cli.processes.signals import do_nothing
 
@@ -64,7 +64,7 @@ class Supervisor:
         self._send(run=list(command), environment=environment, until=_finite(until), grace=grace)
 
     def hold(self, until: float) -> None:
-        """Allow the command to run until this time of :func:`~quorate._system.lease_clock`."""
+        """Allow the command to run until this time of :func:`~quorate._process.system.lease_clock`."""
         self._send(until=_finite(until))
 
     def forward(self, number: int) -> None:

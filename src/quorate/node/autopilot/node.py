@@ -19,7 +19,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Any, Final, final
 
-from quorate._system import is_in_memory
+from quorate._process.system import is_in_memory
 from quorate.config import RaftConfig
 from quorate.engine.addresses import parse_address
 from quorate.engine.secret import read_secret

@@ -17,7 +17,7 @@ from functools import partial
 from random import SystemRandom
 from typing import TYPE_CHECKING, Final, Protocol, final
 
-from quorate._inherited import DaemonThread
+from quorate._process.inherited import DaemonThread
 from quorate.engine.addresses import Address, parse_address
 from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected
 from quorate.node.autopilot import network

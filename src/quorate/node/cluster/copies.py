@@ -13,7 +13,7 @@ import socket
 import threading
 from typing import TYPE_CHECKING, Final
 
-from quorate._inherited import DaemonThread
+from quorate._process.inherited import DaemonThread
 from quorate.engine.addresses import Address, parse_address
 from quorate.errors import ConfigError, QuorateError
 from quorate.node.cluster.joining import send_request

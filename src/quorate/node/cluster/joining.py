@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from quorate._inherited import suppress_sigpipe
+from quorate._process.inherited import suppress_sigpipe
 from quorate.engine.addresses import Address
 from quorate.errors import AccessDenied, ConfigError, QuorateError
 from quorate.storage._storage import checksum

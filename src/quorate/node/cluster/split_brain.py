@@ -25,7 +25,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, final
 
-from quorate._inherited import DaemonThread
+from quorate._process.inherited import DaemonThread
 from quorate.engine.addresses import parse_address
 from quorate.errors import ConfigError, NodeFailed, QuorateError
 from quorate.limits import MEMBERS_MAX

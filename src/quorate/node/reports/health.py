@@ -22,7 +22,7 @@ from http.server import BaseHTTPRequestHandler
 from types import TracebackType
 from typing import Any, Final, final
 
-from quorate._inherited import block_sigpipe
+from quorate._process.inherited import block_sigpipe
 from quorate.engine.addresses import Address, listen_on, parse_address
 from quorate.errors import ConfigError, QuorateError
 from quorate.node.reports.metrics import CONTENT_TYPE, metrics_text

@@ -13,7 +13,7 @@ import shutil
 import tempfile
 from typing import Final, final
 
-from quorate._system import temporary_parent
+from quorate._process.system import temporary_parent
 from quorate.engine.addresses import Address, listen_on
 from quorate.errors import ConfigError
 from quorate.node._node import NodeRun

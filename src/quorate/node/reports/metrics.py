@@ -9,7 +9,7 @@ import importlib.util
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from quorate._fork_delay import lazy_import
+from quorate._process.fork_delay import lazy_import
 from quorate.errors import ConfigError
 from quorate.version import __version__
 

@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
-from quorate._inherited import DaemonThread
+from quorate._process.inherited import DaemonThread
 from quorate.engine.messages import TOO_OLD
 from quorate.errors import QuorateError
 from quorate.node.cluster.hand_over import HandOver

@@ -26,7 +26,7 @@ from unittest import mock
 import quorate
 import quorate.app as q
 from polling import until
-from quorate._forks import after_fork, resume_in_child
+from quorate._process.forks import after_fork, resume_in_child
 
 FORKS = {"python": os.fork, "libc": ctypes.PyDLL(None).fork}  # test_uwsgi.py has forks without the GIL
 STATES = {}
@@ -352,7 +352,7 @@ def locks_of_first_use():
     import pydantic
     import pydantic_core
 
-    from quorate.mapping import models
+    from quorate.values import models
 
     class Model(pydantic.BaseModel):
         hidden: int = pydantic.Field(exclude=True)

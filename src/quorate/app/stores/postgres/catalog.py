@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from quorate.app.core.entropy import random_id
+from quorate.app.common.entropy import random_id
 from quorate.app.core.records.format import marked, unmarked
 from quorate.app.core.records.slots import Declaration
 from quorate.app.stores.postgres.schema import CREATE, REWRITE, TABLES, UPGRADE, UPGRADES, VERSION

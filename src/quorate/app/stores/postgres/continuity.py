@@ -25,8 +25,8 @@ import itertools
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, Literal, TypeAlias, final
 
-from quorate._system import lease_clock
-from quorate.app.core.entropy import random_id
+from quorate._process.system import lease_clock
+from quorate.app.common.entropy import random_id
 from quorate.app.stores.batcher import Batcher
 from quorate.app.stores.failover import DatabaseServer, Fence
 from quorate.app.stores.postgres.schema import WRITER_DAYS

@@ -26,13 +26,13 @@ from typing import Any, Final, Literal, NamedTuple, NoReturn, final
 
 import msgspec
 
-from quorate._inherited import reset_process
-from quorate._system import die_with_parent
+from quorate._process.inherited import reset_process
+from quorate._process.system import die_with_parent
+from quorate.app.common.django_internals import is_django_test
+from quorate.app.common.forks import resetting_signals_in_forks
+from quorate.app.common.variables import current, current_headers
 from quorate.app.core._core import StepContext
-from quorate.app.core.django_internals import is_django_test
-from quorate.app.core.forks import resetting_signals_in_forks
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.core.variables import current, current_headers
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Runtime
 from quorate.app.model.extensions import CallInfo

@@ -30,9 +30,9 @@ from typing import Any, Final, final
 
 import msgspec
 
-from quorate._system import count_cores
+from quorate._process.system import count_cores
+from quorate.app.common.variables import current, current_headers
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.core.variables import current, current_headers
 from quorate.app.model.definition import Definition
 from quorate.app.model.retry import GiveUp, RetryAfter, backoff, mark_retried
 from quorate.app.stats.problems import first_line

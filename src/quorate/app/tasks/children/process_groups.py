@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple, final
 
-from quorate._system import ChildGuard, may_have_children
+from quorate._process.system import ChildGuard, may_have_children
 
 __all__ = ["EXIT_POLL_SECONDS", "GroupChange", "OwnGroup", "ProcessGroup"]
 

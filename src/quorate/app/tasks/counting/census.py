@@ -15,7 +15,7 @@ from typing import Final, Protocol, final
 import msgspec
 
 from quorate.aio import Client
-from quorate.app.core.batches import read_each
+from quorate.app.common.batches import read_each
 from quorate.app.core.records.head import decode_head
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.delivery.row_starts import RELAY_PREFIX

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from quorate.aio import Client
-from quorate.app.core.batches import read_each
+from quorate.app.common.batches import read_each
 from quorate.app.health.status import Backlog, WorkCount
 from quorate.app.indexes.builds import watched_builds
 from quorate.app.model.search import index_prefix

@@ -13,8 +13,8 @@ import math
 import time
 from typing import Final, final
 
+from quorate.app.common.repeats import Repeats
 from quorate.app.core.records.runs import BACKLOG
-from quorate.app.core.repeats import Repeats
 from quorate.app.runtime.environment import Environment
 from quorate.app.tasks.dispatch.choice import QueueBacklog
 from quorate.app.tasks.dispatch.messages import Nudge, Offers, Poll, TaskRow

@@ -24,9 +24,9 @@ from typing import Final, Literal, NamedTuple, final
 
 import msgspec
 
+from quorate.app.common.transient import is_transient
 from quorate.app.core.records.runs import INPUT, AttemptToken, JournalEntry, RunRecord
 from quorate.app.core.records.setbacks import AnySetback, PreventedAttempt
-from quorate.app.core.transient import is_transient
 from quorate.app.limits.client import PermitClient, Ticket
 from quorate.app.model.clock import Clock
 from quorate.app.model.definition import Definition

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from typing import Final, final
 
-from quorate.app.core.batches import in_batches, read_each
+from quorate.app.common.batches import in_batches, read_each
 from quorate.app.model.search import index_prefix
 from quorate.app.state.store import IndexRange, IndexStore
 from quorate.app.tasks.dispatch.messages import TaskRow

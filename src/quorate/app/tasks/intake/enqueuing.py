@@ -20,9 +20,9 @@ from quorate.api.client import Client
 from quorate.api.connect import connect
 from quorate.api.core import Core
 from quorate.app.calling.outage_wait import begin_blocking_wait, begin_outage_wait
+from quorate.app.common.django_tests import environment_url, inherited_url, is_refused, refuse_real_url
+from quorate.app.common.durations import FOREVER_SECONDS, DefaultTimeout, Duration, to_seconds
 from quorate.app.core._core import StepContext, new_message_id
-from quorate.app.core.django_tests import environment_url, inherited_url, is_refused, refuse_real_url
-from quorate.app.core.durations import FOREVER_SECONDS, DefaultTimeout, Duration, to_seconds
 from quorate.app.model.clock import outside_clock
 from quorate.app.model.context import Runtime, current, read_only_refusal
 from quorate.app.model.definition import Definition

@@ -7,7 +7,7 @@ import itertools
 from typing import TYPE_CHECKING, Final, cast
 
 from quorate.aio import Client
-from quorate.app.core.batches import in_batches
+from quorate.app.common.batches import in_batches
 from quorate.app.delivery.row_starts import SourceRow
 from quorate.app.health.status import WorkCount
 from quorate.app.tasks.intake.listing import name_cache_of

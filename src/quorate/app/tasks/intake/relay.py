@@ -19,7 +19,7 @@ import msgspec
 from quorate.aio import Client
 from quorate.api import op
 from quorate.api.watch import POLL_SECONDS, WatchedHistory
-from quorate.app.core.batches import in_batches
+from quorate.app.common.batches import in_batches
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.slots import Declaration, claim_key
 from quorate.app.delivery.outbox import Outbox

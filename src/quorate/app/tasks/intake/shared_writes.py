@@ -12,7 +12,7 @@ from collections.abc import Awaitable
 from typing import Final, final
 
 from quorate.aio import Client
-from quorate.app.core.batches import in_batches
+from quorate.app.common.batches import in_batches
 from quorate.app.tasks.intake.rows import Rows, store_rows, task_of
 
 __all__ = ["store_rows_batched"]

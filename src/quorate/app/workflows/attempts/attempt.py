@@ -17,12 +17,12 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.app.common.variables import current_headers
 from quorate.app.core._core import MESSAGE_SECONDS, Step, StepContext
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.records.runs import BLOCKED, Error, JournalEntry, RunRecord
 from quorate.app.core.records.setbacks import FailedAttempt, PreventedAttempt
 from quorate.app.core.records.wire import STEP, Call, Extra
-from quorate.app.core.variables import current_headers
 from quorate.app.delivery.outbox import RETRY
 from quorate.app.delivery.poison import Trial, TrialNote, worker_lost
 from quorate.app.delivery.step_calls import DIFFERENT, ERASED, SKIPPED, verdict_of

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, final
 
-from quorate.app.core.entropy import random_id
+from quorate.app.common.entropy import random_id
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.output_log import BATCH_BYTES, TOO_MANY_ITEMS, take_batch
 from quorate.app.workflows.journal.stored import StoredRun

@@ -9,8 +9,8 @@ from collections.abc import Callable, Container, Coroutine, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from quorate.app.calling.caller import Caller
+from quorate.app.common.entropy import random_id
 from quorate.app.core._core import new_message_id, start_eagerly
-from quorate.app.core.entropy import random_id
 from quorate.app.core.records.failures import RecentCalls
 from quorate.app.core.records.runs import AttemptToken, Holder, RunRecord
 from quorate.app.delivery.dispatcher import Dispatcher

@@ -11,7 +11,7 @@ import contextlib
 import math
 from typing import Final, final
 
-from quorate.app.core.batches import in_batches
+from quorate.app.common.batches import in_batches
 from quorate.app.workflows.attempts.detached import Interest, Origin
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.errors import QuorateError

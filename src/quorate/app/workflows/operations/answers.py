@@ -16,12 +16,12 @@ from typing import Final, final
 
 import msgspec
 
+from quorate.app.common.transient import is_transient
 from quorate.app.core._core import Deadlines, divert_answer
 from quorate.app.core.records.failures import encode_error
 from quorate.app.core.records.head import Head
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.core.records.wire import Message, Reply
-from quorate.app.core.transient import is_transient
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation

@@ -11,8 +11,8 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
+from quorate.app.common.transient import is_transient
 from quorate.app.core.records.runs import INPUT, SCHEMA, Holder, JournalEntry, RunRecord
-from quorate.app.core.transient import is_transient
 from quorate.app.delivery.row_starts import ENQUEUE_SOURCE, ROW_HEADER, RowStart
 from quorate.app.delivery.step_calls import StepCall
 from quorate.app.limits.records import PREFIX, join_run_name

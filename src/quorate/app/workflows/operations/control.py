@@ -13,8 +13,8 @@ import msgspec
 
 from quorate.app.calling.arrival import wait_for_run
 from quorate.app.calling.caller import Caller
-from quorate.app.core.durations import FOREVER_SECONDS, to_seconds
-from quorate.app.core.names import list_names
+from quorate.app.common.durations import FOREVER_SECONDS, to_seconds
+from quorate.app.common.names import list_names
 from quorate.app.core.records.runs import END, INPUT, JournalEntry, Kind, Status
 from quorate.app.core.records.slots import Declaration, Offer
 from quorate.app.model.definition import Declarer, Definition

@@ -18,8 +18,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from quorate.app.common.transient import is_transient
 from quorate.app.core.records.runs import JournalEntry, RunRecord
-from quorate.app.core.transient import is_transient
 from quorate.app.runtime.invocation import Refused
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.records import CHILD, Parent, find_child, identity_of

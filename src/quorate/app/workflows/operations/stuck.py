@@ -6,7 +6,7 @@ import time
 
 import msgspec
 
-from quorate.app.core.batches import read_each
+from quorate.app.common.batches import read_each
 from quorate.app.core.records.runs import RunRecord
 from quorate.app.health.status import WorkCount
 from quorate.app.indexes.builds import watched_builds

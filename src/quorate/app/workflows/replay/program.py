@@ -28,14 +28,14 @@ from quorate.app.model.members import members_of
 from quorate.app.model.methods import Method
 from quorate.app.model.retry import Retry
 from quorate.app.runtime._stacks import FrameCopy
-from quorate.app.values.annotations import Field, name_of
-from quorate.app.values.fidelity import SCALARS
 from quorate.app.values.forwarding import with_forwarded_flags
 from quorate.app.values.hidden import conceal_error, needs_concealing
 from quorate.app.values.shapes import Shapes
 from quorate.app.values.tuples import ignoring_removed_fields
 from quorate.errors import InvalidArgument
-from quorate.mapping import models
+from quorate.values import models
+from quorate.values.annotations import Field, name_of
+from quorate.values.fidelity import SCALARS
 
 __all__ = [
     "POLICY", "STORED_BYTES_MAX", "Isolation", "Program", "QueuedStep", "StepContext", "StepPolicy",

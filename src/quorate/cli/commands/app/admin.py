@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from quorate import aio
-from quorate._system import expand_home
+from quorate._process.system import expand_home
 from quorate.errors import InvalidArgument
 
 if TYPE_CHECKING:  # the framework has optional dependencies

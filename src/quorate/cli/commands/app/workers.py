@@ -16,13 +16,13 @@ from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from quorate._inherited import is_main_thread, restoring_signals
-from quorate._system import die_with_parent, temporary_parent
+from quorate._process.inherited import is_main_thread, restoring_signals
+from quorate._process.system import die_with_parent, temporary_parent
 from quorate.app import App, Running
-from quorate.app.core.durations import to_seconds
-from quorate.app.core.exiting import force_exit_soon
+from quorate.app.common.durations import to_seconds
+from quorate.app.common.exiting import force_exit_soon
+from quorate.app.common.signals import STOP_SIGNALS
 from quorate.app.core.records.processes import FROZEN_SECONDS
-from quorate.app.core.signals import STOP_SIGNALS
 from quorate.app.stores.binding import CLUSTER, VARIABLE
 from quorate.app.transport.addresses import split_advertised
 from quorate.cli.commands.app.health import supervisor_server, worker_server

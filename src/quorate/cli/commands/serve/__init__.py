@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from quorate._system import die_with_parent, raise_descriptor_limit
+from quorate._process.system import die_with_parent, raise_descriptor_limit
 from quorate.cli.commands.serve.monitor import NodeMonitor
 from quorate.cli.commands.serve.systemd import SystemdNotifier
 from quorate.cli.inputs.options import PathParam, Seconds

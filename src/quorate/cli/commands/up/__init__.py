@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from quorate._system import ChildGuard, temporary_parent
+from quorate._process.system import ChildGuard, temporary_parent
 from quorate.cli.commands.up.nodes import Nodes
 from quorate.cli.commands.up.views import JsonView, TableView, TextView, View
 from quorate.cli.data.cluster_directory import DEFAULT_DIRECTORY, NODE_NAMES, ClusterDirectory

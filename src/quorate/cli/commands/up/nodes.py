@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from quorate._system import wait_readable
+from quorate._process.system import wait_readable
 from quorate.cli.data.cluster_directory import ClusterDirectory, NodeLayout
 from quorate.cli.processes.children import Child, signal_name, stop_all
 from quorate.engine.python import python_module

@@ -13,8 +13,8 @@ import click
 from django.conf import settings
 from django.core.management.base import CommandError
 
-from quorate._inherited import reset_process
-from quorate.app.core.django_tests import inherited_url, refuse_real_url
+from quorate._process.inherited import reset_process
+from quorate.app.common.django_tests import inherited_url, refuse_real_url
 from quorate.app.django.base_command import ProcessAwareCommand
 from quorate.app.django.connections import embedded_node, url
 from quorate.app.django.project import find_aliases

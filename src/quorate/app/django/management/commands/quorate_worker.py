@@ -17,10 +17,10 @@ from typing import Any, Final
 import click
 from django.core.management.base import CommandError
 
-from quorate._inherited import reset_process
-from quorate._process_one import leave_process_one
+from quorate._process.inherited import reset_process
+from quorate._process.process_one import leave_process_one
 from quorate.app import App
-from quorate.app.core.django_tests import inherited_url, is_django_test, refuse_real_url
+from quorate.app.common.django_tests import inherited_url, is_django_test, refuse_real_url
 from quorate.app.django.base_command import ProcessAwareCommand
 from quorate.app.django.connections import OPTION_VARIABLE, embedded_node, url
 from quorate.app.django.pools import THREADS, fit_to_pools, grow_pools

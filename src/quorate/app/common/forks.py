@@ -15,8 +15,8 @@ import weakref
 from collections.abc import Iterator
 from typing import Final, Protocol
 
-from quorate._forks import after_fork
-from quorate.app.core.variables import current
+from quorate._process.forks import after_fork
+from quorate.app.common.variables import current
 
 __all__ = ["close_in_forks", "resetting_signals_in_forks"]
 

@@ -33,7 +33,7 @@ from typing import (
 
 import msgspec
 
-from quorate.mapping import models
+from quorate.values import models
 
 __all__ = [
     "NO_DEFAULT", "Field", "ambiguities", "cached_by_annotation", "class_of", "fields_of", "is_record", "members",

@@ -12,7 +12,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, Literal, TypeVar, get_args
 
-from quorate.app.values.annotations import Field, cached_by_annotation, class_of, fields_of, is_record, members, parts
+from quorate.values.annotations import Field, cached_by_annotation, class_of, fields_of, is_record, members, parts
 
 __all__ = [
     "SCALARS",

@@ -1,5 +1,5 @@
 # distutils: language = c
-"""The parts of csrc/system.h that ``_system.py`` needs, so that both follow the same rules."""
+"""The parts of csrc/system.h that ``_process/system.py`` needs, so that both follow the same rules."""
 
 from os import strerror
 

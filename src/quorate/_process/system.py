@@ -26,8 +26,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, Literal, Protocol, final
 
-from quorate._forks import after_fork
-from quorate._system_calls import USES_LINUX, forget_cached, sync_file
+from quorate._process.forks import after_fork
+from quorate._process.system_calls import USES_LINUX, forget_cached, sync_file
 
 __all__ = [
     "HAS_EVENTFD",

@@ -14,7 +14,7 @@ import traceback
 from typing import Final
 
 from quorate._switches import check_switch
-from quorate.app.core.django_internals import is_django_test
+from quorate.app.common.django_internals import is_django_test
 from quorate.client.urls import COMMAND_URL_VARIABLE, VARIABLE, parse_url
 from quorate.errors import ConfigError
 

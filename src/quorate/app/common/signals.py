@@ -7,7 +7,7 @@ import contextlib
 import signal
 from typing import Final
 
-from quorate._inherited import restoring_signals
+from quorate._process.inherited import restoring_signals
 
 __all__ = ["STOP_SIGNALS", "wait_for_stop_signal"]
 

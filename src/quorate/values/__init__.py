@@ -1,0 +1,1 @@
+"""What settings and apps both need to know about a program's types: annotations, pydantic models, and fidelity."""
