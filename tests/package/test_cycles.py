@@ -85,7 +85,7 @@ def test_core_imports_nothing_above_it_even_in_its_stub() -> None:
     paths = [path for path in (SOURCE / "quorate/app/core").rglob("*") if path.suffix in (".py", ".pyi", ".pyx")]
     imported = {f"{module}.{name}" for path in paths for _, module, names in imports_in(path) for name in names or [""]}
     assert "quorate.app.common.durations.Duration" in imported, "only the stub imports this name"
-    assert {name for name in imported if re.match(r"quorate\.app\.(?!core\b)", name)} == set()
+    assert {name for name in imported if re.match(r"quorate\.app\.(?!(core|common)\b)", name)} == set()
 
 
 @pytest.mark.parametrize(

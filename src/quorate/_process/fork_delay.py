@@ -79,7 +79,7 @@ def _before_fork() -> None:
         if set(_delaying) <= {thread}:
             break
         time.sleep(POLL_SECONDS)
-    # An import may have loaded _process/forks.pyx meanwhile, too late for its own hook to run. It would take this for a fork
+    # An import may have loaded forks.pyx meanwhile, too late for its own hook to run. It would take this for a fork
     # that Python does not know about, and prepare it a second time, which can wait for ever.
     if announce := getattr(sys.modules.get("quorate._process.forks"), "_before_python_fork", None):
         announce()
