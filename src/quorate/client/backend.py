@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 __all__ = ["Backend", "ClientSession", "Events", "Member", "Rows", "State"]
 
 
-class State(str, Enum):  # StrEnum would change what programs print
+class State(str, Enum):  # noqa: UP042  # StrEnum would change what programs print
     """State of a client's connection to the cluster."""
 
     CONNECTED = "CONNECTED"

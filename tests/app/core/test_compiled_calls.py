@@ -158,7 +158,7 @@ async def test_calls_leave_no_garbage_and_no_memory_behind(rig):
         gc.enable()
 
 
-class Names(str, enum.Enum):  # its str() differs from its value
+class Names(str, enum.Enum):  # noqa: UP042  # its str() differs from its value
     CELL = "Cell"
 
     def __str__(self):

@@ -11,7 +11,7 @@ from quorate.app.core._core import entry_row
 from quorate.app.state.store import TIMED, Address, Kind
 
 
-class Names(str, enum.Enum):  # its str() differs from its value
+class Names(str, enum.Enum):  # noqa: UP042  # its str() differs from its value
     CELL = "Cell"
 
 
