@@ -46,6 +46,7 @@ SUBJECTS = {
     "Internals": {
         "storage": ("internals.storage:main", "the log next to a loop of write and fdatasync; replay; snapshots"),
         "store": ("internals.store:main", "the store with a million keys"),
+        "watchers": ("internals.watchers:main", "the cost of waking a watcher beside writes to other keys"),
     },
     "Other systems": {
         "peers": ("peers.harness.runner:main", "a cluster next to etcd, ZooKeeper, Consul, Redis and PySyncObj"),
