@@ -14,6 +14,7 @@ from fastapi import Depends, FastAPI
 
 import quorate
 from api.faces import url_of
+from polling import until
 from recipes.waiting import force_release_all, queue_of
 
 LOCKS: dict[str, Callable[[Any], Any]] = {
@@ -104,6 +105,66 @@ def test_request_that_lost_the_lock_does_not_release_that_of_the_next(threads: q
         contextvars.Context().run(lock.__exit__, None, None, None)
     assert lock.held
     contextvars.Context().run(lock.__exit__, None, None, None)
+    assert not lock.held
+
+
+def in_a_job(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a function as a web server's pool does, in a new context."""
+    return contextvars.Context().run(function, *arguments)
+
+
+def seen_token(lock: Any) -> int | None:
+    with contextlib.suppress(quorate.Rejected):
+        return lock.tokens["x"] if hasattr(type(lock), "tokens") else lock.token
+    return None
+
+
+@pytest.mark.parametrize("kind", LOCKS)
+@pytest.mark.parametrize("style", ["block", "calls"])
+def test_request_that_lost_the_lock_never_sees_a_later_token(threads: quorate.Client, kind: str, style: str) -> None:
+    lock = LOCKS[kind](threads)
+
+    def block() -> Iterator[None]:
+        with lock:
+            yield
+
+    def calls() -> Iterator[None]:
+        lock.acquire()
+        yield
+        lock.release()
+
+    first, second = (block() if style == "block" else calls() for _ in range(2))
+    in_a_job(next, first)
+    token = in_a_job(seen_token, lock)
+    for name in ("x", "y") if kind == "multi_lock" else ("x",):
+        force_release_all(threads, name, "deploy")
+    until(lambda: not lock.held)
+    in_a_job(next, second)
+    assert in_a_job(lambda: (seen_token(lock), lock.held)) == (None, False)
+    in_a_job(next, second, None)
+    assert in_a_job(seen_token, lock) in (token, None)
+    assert not in_a_job(lambda: lock.held)
+    with pytest.raises(quorate.LockLost):
+        in_a_job(next, first)
+
+
+@pytest.mark.parametrize("kind", ["lock", "reentrant", "multi_lock"])
+def test_refused_request_cannot_release_the_lock_of_another(threads: quorate.Client, kind: str) -> None:
+    lock = LOCKS[kind](threads)
+
+    def dependency() -> Iterator[None]:
+        try:
+            if lock.acquire(timeout=0):
+                yield
+        finally:
+            lock.release()
+
+    holder = dependency()
+    in_a_job(next, holder)
+    with pytest.raises(quorate.Rejected, match="not held by this"):
+        in_a_job(next, dependency())
+    assert lock.held
+    in_a_job(next, holder, None)
     assert not lock.held
 
 

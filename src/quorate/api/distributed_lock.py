@@ -54,7 +54,7 @@ class HeldLocks[L: (Lock, AsyncLock)]:
         if token is None and (own := self._locks.pop((name, owner), None)) is not None:
             return own
         for key, lock in dict(self._locks).items():
-            if key[0] == name and (lock._releases(owner) if token is None else lock.token == token):
+            if key[0] == name and (lock._may_release() if token is None else lock.token == token):
                 removed = self._locks.pop(key, None)
                 if removed is not None:
                     return removed

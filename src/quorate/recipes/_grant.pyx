@@ -19,9 +19,12 @@ from quorate.engine._engine cimport ClientSession
 from quorate.store._csrc cimport RESULT_HEAD
 
 import asyncio
+import sys
 import threading
+import weakref
 import time
 from contextvars import ContextVar
+from types import GeneratorType
 from threading import get_ident
 
 from quorate.store.views import ResultFlag, Status
@@ -79,6 +82,7 @@ cdef class ThreadOwner:
 
     cdef readonly object thread
     cdef readonly object number
+    cdef readonly bint began_in_generator
     cdef object ident
     cdef object __weakref__
 
@@ -90,6 +94,38 @@ cdef class ThreadOwner:
 
 cdef object owners = ContextVar("quorate_thread_owner")
 cdef object newest = threading.local()
+cdef object owners_by_generator = weakref.WeakKeyDictionary()  # those that began in it, oldest first
+cdef Py_ssize_t GENERATOR_OWNERS_MAX = 16
+
+
+cdef list running_generators():
+    cdef list generators = []
+    frame = sys._getframe()
+    while frame is not None:
+        if type(frame.f_generator) is GeneratorType:
+            generators.append(frame.f_generator)
+        frame = frame.f_back
+    return generators
+
+
+cdef ThreadOwner new_owner():
+    cdef ThreadOwner owner = ThreadOwner()
+    for generator in running_generators():
+        owner.began_in_generator = True
+        began = owners_by_generator.setdefault(generator, [])
+        began.append(owner)
+        if len(began) > GENERATOR_OWNERS_MAX:
+            del began[1]  # the first one may hold a lock around all steps
+    return owner
+
+
+def generator_owners():
+    """Return the owners as which the running generators have run, newest first.
+
+    A pool runs each step of a generator, such as a dependency of FastAPI, in another context. Only the generator tells whose
+    lock its last step releases.
+    """
+    return [owner for generator in running_generators() for owner in reversed(owners_by_generator.get(generator, ()))]
 
 
 cdef ThreadOwner find_owner():
@@ -97,7 +133,7 @@ cdef ThreadOwner find_owner():
     if owner is None or owner.ident != get_ident():  # the context may be a copy from another thread
         owner = getattr(newest, "owner", None)
         if owner is None or asyncio._get_running_loop() is None:
-            owner = newest.owner = ThreadOwner()
+            owner = newest.owner = new_owner()
         owners.set(owner)
     return owner
 

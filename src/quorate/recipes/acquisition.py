@@ -17,16 +17,13 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import inspect
 import logging
 import math
-import sys
 import time
 import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
 from enum import Enum
-from types import FrameType
 from typing import Any, Final, Protocol
 
 from quorate.client.backend import ClientSession
@@ -380,7 +377,7 @@ class PermitHolders(HeldFlag):
         """Return what this owner may release, or what has this token. Raises Rejected if there is nothing.
 
         An owner may release its own acquisition, one of the task that started it, one of a thread or task that has
-        ended, and what it may have acquired in another context.
+        ended, and one of an earlier job of its thread.
         """
         if self._process != process_id() and self._held:
             raise NodeFailed(
@@ -398,7 +395,7 @@ class PermitHolders(HeldFlag):
         else:
             acquisition = acquisition or self._of_parent_task(owner)
             acquisition = acquisition or next((candidate for candidate in held if _has_ended(candidate.owner)), None)
-            if acquisition is None and held and _may_continue(owner, held[0].owner):
+            if acquisition is None and held and _is_later_job(owner, held[0].owner):
                 acquisition = held[0]  # the oldest, because only the newest can still protect work
         if acquisition is not None and acquisition.levels:
             return acquisition
@@ -497,19 +494,11 @@ def _has_ended(owner: object) -> bool:
     return owner is None or (isinstance(owner, asyncio.Future) and owner.done())
 
 
-def _may_continue(caller: object, owner: object) -> bool:
-    """Return whether the caller may be the code that has acquired as ``owner``, and that a pool has resumed.
-
-    That is a later job of the same thread, or a generator such as a dependency of FastAPI, which any thread resumes.
-    """
+def _is_later_job(caller: object, owner: object) -> bool:
+    """Return whether the caller is a later job of the thread that has acquired. A generator releases by itself."""
     if not (isinstance(caller, ThreadOwner) and isinstance(owner, ThreadOwner)):
         return False
-    if caller.thread is owner.thread:
-        return True
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and not frame.f_code.co_flags & inspect.CO_GENERATOR:
-        frame = frame.f_back
-    return frame is not None
+    return caller.thread is owner.thread and not owner.began_in_generator
 
 
 def _running_task() -> asyncio.Task[Any] | None:

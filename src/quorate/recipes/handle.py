@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn, Protocol, final
 
 from quorate.client.flow import Flow
 from quorate.errors import LockLost, QuorateError, Rejected
-from quorate.recipes._grant import HeldView, SafeExit, thread_owner
+from quorate.recipes._grant import HeldView, SafeExit, ThreadOwner, generator_owners, thread_owner
 from quorate.recipes.acquisition import PermitHolders, Scope
 from quorate.recipes.context import NOT_PICKLED, Notifier, TaskRunner, ThreadRunner
 from quorate.recipes.options import PermitOptions
@@ -92,6 +92,10 @@ class Handle(HeldView):
         """Return the owner that calls: a thread or a task, or None if any thread or task may use the handle."""
         raise NotImplementedError
 
+    def _leaving_owner(self) -> object:
+        """Return the owner for which a call releases."""
+        return self._owner()
+
     def _patience(self, timeout: float | None) -> float:
         """Return the timeout of an ``acquire()`` that returns whether it succeeded."""
         return self._holders.options.patience if timeout is None or timeout is True else timeout
@@ -122,10 +126,10 @@ class Handle(HeldView):
         except ValueError:
             return  # it was never remembered, or is forgotten already
 
-    def _releases(self, owner: object) -> bool:
-        """Return whether this owner may release the permit without its token."""
+    def _may_release(self) -> bool:
+        """Return whether the caller may release the permit without its token."""
         try:
-            return self._holders.find(owner) is not None
+            return self._holders.find(self._leaving_owner()) is not None
         except QuorateError:
             return False
 
@@ -146,6 +150,17 @@ class ThreadHandle(SafeExit, Handle):
     def _owner(self) -> object:
         return thread_owner()
 
+    def _identify(self, owner: ThreadOwner) -> object:
+        """Return what :meth:`_owner` has returned to this owner."""
+        return owner
+
+    def _leaving_owner(self) -> object:
+        """Return the caller if it holds, or else the owner as which a running generator has acquired."""
+        owner = self._owner()
+        if self._holders.depth(owner):
+            return owner
+        return next(filter(self._holders.depth, map(self._identify, generator_owners())), owner)
+
     def _acquire(self, timeout: float | None = None) -> bool:
         owner = self._owner()
         depth = self._holders.depth(owner)
@@ -162,7 +177,7 @@ class ThreadHandle(SafeExit, Handle):
             raise self._runner.run(self._holders.refusal())
 
     def _release(self, timeout: float | None = None, token: int | None = None) -> None:
-        owner = self._owner()
+        owner = self._leaving_owner()
         self._leave(owner, self._holders.find(owner, token), timeout)
 
     def _leave(self, owner: object, held: Held, timeout: float | None = None) -> None:
@@ -198,7 +213,7 @@ class ThreadHandle(SafeExit, Handle):
         """Do nothing: a thread cannot be canceled."""
 
     def _exit(self, left: list[Block], value: BaseException | None) -> None:
-        owner = self._owner()
+        owner = self._leaving_owner()
         try:
             block = self._find_block(owner)
             left.append(block)
@@ -210,7 +225,7 @@ class ThreadHandle(SafeExit, Handle):
             add_note(value, error)
 
     def _drop(self, left: list[Block]) -> None:
-        owner = self._owner()
+        owner = self._leaving_owner()
         with contextlib.suppress(QuorateError):
             block = left[0] if left else self._find_block(owner)
             self._forget(block)

@@ -19,7 +19,7 @@ from quorate.client.flow import Flow
 from quorate.client.keys import Key
 from quorate.engine.slot import Turn
 from quorate.errors import QuorateError, Rejected
-from quorate.recipes._grant import Grant, HolderState, thread_owner_number
+from quorate.recipes._grant import Grant, HolderState, ThreadOwner, thread_owner_number
 from quorate.recipes.acquisition import Acquisition
 from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.context import Notifier, RecipeContext, TaskRunner
@@ -131,6 +131,12 @@ class StickyHolders:
                     return candidate
         return retained
 
+    def seen_by(self, owner: Any) -> RetainedGrant | None:
+        """Like :meth:`of`, but None for a caller that may work for an owner which has lost the lock."""
+        retained = self.of(owner)
+        is_unclear = self._older and any(older.is_entered for older in self._older)
+        return None if is_unclear and retained is not None and retained.state.owner != owner else retained
+
     def depth(self, owner: object) -> int:
         """Return 1 if this owner is inside."""
         retained = self.retained
@@ -206,13 +212,13 @@ class StickyView(Handle):
     @property
     def token(self) -> int:
         """The fencing token of the grant. It stays the same until another process has had the lock."""
-        retained = self._holders.of(self._owner())
+        retained = self._holders.seen_by(self._owner())
         if retained is None:
-            raise Rejected(f"{self._holders.label} has no token: it was never held here")
+            raise Rejected(f"{self._holders.label} has no token: it is not held by this caller")
         return retained.token
 
     def _held_by_caller(self) -> bool:
-        retained = self._holders.of(self._owner())
+        retained = self._holders.seen_by(self._owner())
         return retained is not None and retained.state.taken and retained.is_held
 
     @property
@@ -224,7 +230,7 @@ class StickyView(Handle):
     @property
     def remaining(self) -> float:
         """Seconds for which it is certainly held without another renewal, or 0."""
-        retained = self._holders.of(self._owner())
+        retained = self._holders.seen_by(self._owner())
         return 0.0 if retained is None or retained.grant is None else retained.grant.remaining
 
     def _remember(self, block: Block) -> None:
@@ -238,6 +244,9 @@ class ThreadRetaking(ThreadHandle):
 
     def _owner(self) -> int:
         return thread_owner_number()
+
+    def _identify(self, owner: ThreadOwner) -> int:
+        return owner.number
 
     def acquire(self, timeout: float | None = None) -> bool:
         """Take the lock: at once if it is still here, otherwise wait for it. Return whether it is held.
