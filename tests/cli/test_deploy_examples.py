@@ -33,7 +33,8 @@ def test_all_files_name_the_image_of_this_version() -> None:
 def test_schema_of_the_chart_names_exactly_its_values() -> None:
     values = yaml.safe_load((DEPLOY / "chart/values.yaml").read_text())
     schema = json.loads((DEPLOY / "chart/values.schema.json").read_text())["properties"]
-    assert schema.keys() - {"global", "enabled"} == values.keys()
+    # `helm upgrade --reuse-values` brings `selectors` along from an installed release.
+    assert schema.keys() - {"global", "enabled", "selectors"} == values.keys()
     for name, section in values.items():
         if isinstance(section, dict):
             assert (schema[name]["properties"].keys(), schema[name]["additionalProperties"]) == (section.keys(), False)

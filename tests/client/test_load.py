@@ -61,8 +61,9 @@ def in_a_thread(engine: Any, **settings: Any) -> tuple[threading.Thread, list[di
 def test_load_ends_with_counted_errors_when_the_node_stops() -> None:
     with alone() as node:
         node.wait_ready()
+        begun = node.barrier()
         thread, figures = in_a_thread(node, count=COUNT_MAX, window=64, timeout=LONG)
-        until(lambda: node.reader.revision > 500)
+        until(lambda: node.reader.revision > begun + 500)
         reader = node.reader
         node.stop()
         thread.join(LONG)

@@ -149,7 +149,11 @@ def test_member_of_an_earlier_restore_does_not_replace_a_later_one(backup: Path,
         cluster.nodes["c"].stop()
         revision = max(cluster.leader().execute(commands.put("key", b""), timeout=PATIENCE).revision for _ in range(9))
     restore("ab")
-    with cluster, quorate.connect(f"quorate://{cluster.nodes['a'].address}", timeout=PATIENCE) as client:
+    a, b, c = cluster.nodes.values()
+    with a, b, quorate.connect(f"quorate://{a.address}", timeout=PATIENCE) as client, contextlib.ExitStack() as stack:
+        assert client.put("key", b"") > revision
+        stack.enter_context(c)  # if it came before their election, it would refuse them as members that lost their data
+        until(lambda: c.status()["connections"]["connected"] + c.status()["connections"]["accepted"], PATIENCE)
         assert client.put("key", b"") > revision
         assert client.get("earlier") is None
 

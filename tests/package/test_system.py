@@ -117,7 +117,7 @@ def test_guard_kills_a_stopped_child_unless_it_was_released(is_released):
         try:
             child.send_signal(signal.SIGSTOP)
             program = (
-                "import os; from quorate import system; system.USES_LINUX = False\n"
+                "import os; from quorate._process import system; system.USES_LINUX = False\n"
                 f"guard = system.ChildGuard({child.pid})\n"
                 f"if {is_released}: guard.release(); guard.release()\n"
                 "os.killpg(0, 9)"

@@ -155,7 +155,7 @@ async def test_step_that_finds_the_mark_of_an_interrupted_commit_waits_for_the_s
 
 
 @in_event_loop
-async def test_marking_a_store_waits_for_the_standby_even_if_it_changes_nothing(synchronous, alone):
+async def test_declaring_the_components_waits_for_the_standby_even_if_it_changes_nothing(synchronous, alone):
     with contextlib.closing(Catalog(alone, "shop")) as catalog:
         await catalog.register()
     synchronous.primary.sql(f"""UPDATE {role_of(alone)}.quorate_apps SET components = '{{"Cart": {{"kind": ""}}}}'""")
@@ -165,4 +165,4 @@ async def test_marking_a_store_waits_for_the_standby_even_if_it_changes_nothing(
     ):
         for _ in range(2):
             with pytest.raises(Unreachable):
-                await catalog.mark("", ["+marker"])
+                await catalog.declare("", {})

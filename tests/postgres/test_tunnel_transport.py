@@ -149,6 +149,7 @@ def each_database(request, tunneled, url, monkeypatch):
 
 async def kill(victim):
     """End a tunnel without a last packet."""
+    await asyncio.sleep(0)  # a task that is canceled before its first step cleans nothing up
     victim._pump.cancel()
     await until(lambda: victim.is_open, False)
 

@@ -75,7 +75,14 @@ def test_check_that_threads_cannot_finish_fails(shape):
         assert client.services.discover("api") == []
 
 
-@pytest.mark.parametrize("shape", SHAPES.values())
+def test_callback_that_threads_could_never_finish_is_refused():
+    with quorate.local() as client, client.session(10) as session:
+        with pytest.raises(quorate.InvalidArgument, match="cannot await"):
+            session.on_lost(Probe([True]))
+        assert session.alive
+
+
+@pytest.mark.parametrize("shape", [shape for shape in SHAPES.values() if shape is not Probe])
 def test_callback_that_threads_cannot_finish_is_logged(shape, caplog):
     with quorate.local() as client, client.session(10) as session:
         session.on_lost(shape([True]))

@@ -52,8 +52,8 @@ async def _read_log(client: Client, prefix: bytes) -> list[KeyValue]:
 def _figures(snapshot: records.Snapshot, log: list[bytes], entries: int) -> Document:
     index, version = snapshot.index, snapshot.version
     for content in map(records.decode_entry, log):
-        if isinstance(content, int):
-            version = max(version, content)
+        if isinstance(content, records.Upgrade):
+            version = max(version, content.version)
         else:
             index += len(content)
     bound = "≥ " if len(log) < entries else ""

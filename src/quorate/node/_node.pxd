@@ -914,7 +914,7 @@ cdef cppclass Stepping:
 # before the thread starts. tests/package/test_node_state.py checks that.
 cdef cppclass Loop:
     # Constant after the start. The owner of the node frees what they point to when the thread has ended.
-    Core *core                    # loop*.pxi
+    Core *core                    # loop*.pxi, founding.pxi
     poller *poll
     StoreState *store
     ClientSessions *client_sessions

@@ -8,7 +8,7 @@ import pytest
 
 import quorate.app as q
 from app.support.fault_rig import PATIENCE, Gate, rigged
-from quorate import CallFailed, Indeterminate, NotHappened, Overloaded, TooLate
+from quorate import CallFailed, Indeterminate, NotHappened, TooLate
 from quorate.app.core.records.failures import decode_error, encode_error
 from quorate.app.model.extensions import outcome_of
 from quorate.app.runtime import mailbox
@@ -70,8 +70,8 @@ async def test_refusal_is_only_overloaded_and_is_not_retried(rig, refusals, meth
     with pytest.raises(NotHappened, match=r"Desk 'busy'.* was not started") as raised:
         await getattr(desk.at("busy", timeout=PATIENCE), method)()
     for error in raised.value, pickle.loads(pickle.dumps(raised.value)):
-        assert (type(error), outcome_of(error)) == (Overloaded, "refused")
-    assert [type(error) for error in refusals] == [Overloaded]
+        assert (type(error), outcome_of(error)) == (TooLate, "refused")
+    assert [type(error) for error in refusals] == [TooLate]
     message = encode_error(1, refusals[0])
     assert msgspec.structs.astuple(message)[:4] == (1, "Overloaded", str(refusals[0]), "")  # as older callers read it
     assert type(decode_error(message)) is TooLate
@@ -82,7 +82,7 @@ async def test_refusal_that_a_method_passes_on_is_no_failed_attempt(rig, refusal
     desk = await busy_desk(rig)
     with pytest.raises(CallFailed) as raised:
         await desk.at("idle", timeout=2 * PATIENCE).pass_on()
-    assert (raised.value.type, raised.value._is_prevented) == ("Overloaded", True)
+    assert (raised.value.type, raised.value._is_prevented) == ("TooLate", True)
 
 
 @rigged

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.portable
 CLASSES = [one for one in vars(errors).values() if isinstance(one, type) and issubclass(one, BaseException)]
 OUTAGES = (
     "ConnectionLost", "Indeterminate", "Moved", "NoQuorum", "NotHappened", "NotLeader", "Overloaded", "RequestTimeout",
-    "Unreachable",
+    "Unreachable", "LockBusy", "TooLate",
 )  # fmt: skip
 
 

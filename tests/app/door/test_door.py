@@ -1,4 +1,4 @@
-"""The first new worker converts old data. ``record.py`` has written the files that these tests import."""
+"""The first new worker converts old data. ``door_recorder.py`` has written the files that these tests import."""
 
 import asyncio
 import contextlib
@@ -13,8 +13,8 @@ import pytest
 import quorate.aio
 import quorate.app as q
 from app.admin.conftest import database, on_every_store, shell, store
-from app.door import stored_app
-from app.door.stored_app import Account, Canceling, Following, Mapping, Plain, app
+from app.support.apps import door_app
+from app.support.apps.door_app import Account, Canceling, Following, Mapping, Plain, app
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
 from app.support.stored_rows import rows
@@ -37,7 +37,7 @@ class Killed(Exception):
 
 @pytest.fixture(autouse=True)
 def no_steps():
-    stored_app.steps.clear()
+    door_app.steps.clear()
 
 
 @contextlib.asynccontextmanager
@@ -73,17 +73,17 @@ async def continue_runs(format):
             await run.signal(workflow.go, None)
         return await run.result(timeout=PATIENCE)
 
-    await until(lambda: sorted(stored_app.steps), ["running: hang", "sleeping: last"])  # nobody has asked for these
+    await until(lambda: sorted(door_app.steps), ["running: hang", "sleeping: last"])  # nobody has asked for these
     assert await result(Plain, "waiting", waits=True) == "last"
     await Plain.at("failed", timeout=PATIENCE).resume()
     ids = "ended", "parent", "running", "sleeping", "failed"
     assert [await result(Plain, id) for id in ids] == ["last", "last", "hang", "last", "fail"]
     assert await result(Following, "follower", waits=True) == "last last"
     assert await result(Canceling, "canceled", waits=True) == ("wait" if format == 3 else "task")
-    assert len(stored_app.steps) == 5, "no other step has run again"
+    assert len(door_app.steps) == 5, "no other step has run again"
     if format < 5:  # it gets the new rules when it restarts
         assert await result(Mapping, "map", waits=True) == "mapped"
-        assert stored_app.steps[5:] == [
+        assert door_app.steps[5:] == [
             f"map: {step} round 2" for step in ("release 0.01 in", "release 0.2 in", "end of")
         ]
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorate.errors import Indeterminate, Moved, NoQuorum, NotHappened, NotLeader, Overloaded, Unreachable
+from quorate.errors import Indeterminate, LockBusy, Moved, NoQuorum, NotHappened, NotLeader, Overloaded, Unreachable
 
 __all__ = ["is_transient"]
 
-_TRANSIENT_ERRORS: Final = (Indeterminate, Moved, NoQuorum, NotLeader, Overloaded, Unreachable)
+_TRANSIENT_ERRORS: Final = (Indeterminate, LockBusy, Moved, NoQuorum, NotLeader, Overloaded, Unreachable)
 
 
 def is_transient(error: BaseException) -> bool:
-    """Return whether the same request may succeed later, because a worker or a store is only unavailable for now.
+    """Return whether the same request may succeed later, because a worker, store or lock is unavailable for now.
 
     This does not mean that a retry is safe: after ``Indeterminate``, the request may have happened. A store raises a
     plain ``NotHappened`` for an outage. The other subclasses of ``NotHappened`` are refusals, which need a person to

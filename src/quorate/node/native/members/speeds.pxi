@@ -16,7 +16,6 @@ cdef enum:
     REPORT_BYTES_MAX = 4096
 
 cdef uint64_t SPEED_ID = <uint64_t>1 << 63  # set in the id of a question; new_id() never gets there
-cdef const char *SPEED_MARK = b"QSPD"
 
 
 cdef void read_totals(Loop *loop, uint64_t now, SpeedTotals *out) noexcept nogil:

@@ -155,7 +155,6 @@ cdef int version_tick(Loop *loop, uint64_t now) except -1 nogil:
         set_origin(&loop.peers, store.origin)
     if loop.raft.role != LEADER:
         return 0
-    found_cluster(loop)  # if the log had no room at the election
     if needs_new_version(loop) and now >= loop.members.next_version_check:
         # A restored cluster may have a later version, and still needs an origin.
         raise_version(loop, max(store.cluster_version, <uint8_t>STORE_VERSION_AUTOMATIC), now)

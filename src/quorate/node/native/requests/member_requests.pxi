@@ -214,6 +214,7 @@ cdef int members_tick(Loop *loop, uint64_t now) except -1 nogil:
     cdef Request *request
     if not loop.members.tasks.empty():
         tasks_tick(loop, now)
+    found_cluster(loop)  # if the log had no room at the election
     version_tick(loop, now)
     first_use_tick(loop, now)
     while at != loop.members.forwarded.end():

@@ -5,6 +5,7 @@ The hello of 0.10.0 is the same as that of 0.4. But 0.10.0 is the first release 
 its frames would lose requests of a good member. If it fails, its process is refused from then on, and membership.py names it.
 """
 
+cdef const char *SPEED_MARK = b"QSPD"  # begins the answer about speeds (speeds.pxi)
 cdef uint64_t RELEASE_QUESTION = <uint64_t>-1  # the id of the question
 cdef uint64_t RELEASE_REPEAT_US = 200000       # an answer may be lost with a connection
 

@@ -1,11 +1,11 @@
-"""Writes ``format-N.jsonl``: ``PYTHON_OF_0.10.0 record.py N``. Only that release can still write the formats 3 to 5."""
+"""Writes ``tests/app/door/format-N.jsonl``: ``PYTHON_OF_0.10.0 door_recorder.py N``, for N from 3 to 5."""
 
 import asyncio
 import subprocess
 import sys
 from pathlib import Path
 
-from stored_app import Account, Canceling, Following, Mapping, Plain, app, gates, steps
+from door_app import Account, Canceling, Following, Mapping, Plain, app, gates, steps
 
 import quorate.aio
 from quorate.app.placement import membership
@@ -59,7 +59,7 @@ if __name__ == "__main__":
     membership.NEW_APP_FORMAT = format = int(sys.argv[1])
     with ProcessCluster(1, durability="memory") as cluster:
         asyncio.run(record(cluster.url, format))
-        path = Path(__file__).with_name(f"format-{format}.jsonl")
+        path = Path(__file__).parents[2] / f"door/format-{format}.jsonl"
         subprocess.run(
             [sys.executable, "-m", "quorate", "app", "export", "old", path, "--url", cluster.url], check=True
         )
