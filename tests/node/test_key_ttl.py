@@ -158,6 +158,9 @@ def test_increment_begins_a_window_after_a_late_refund(client, refund):
     REFUNDS[refund](client)
     assert client.increment("k", ttl=3600) == 0
     assert expiry_of(client, b"k").ttl == 3600
+    client.put("k", b"0")
+    client.increment("k", ttl=0.001)
+    until(lambda: client.get("k") is None)
 
 
 def test_increment_keeps_the_deadline_of_a_write_that_is_still_in_flight(client):

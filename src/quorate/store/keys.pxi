@@ -101,7 +101,7 @@ cdef int apply_put(
 ) except -1 nogil:
     cdef uint64_t index = store.writing
     cdef uint64_t former = 0
-    cdef bint stays_in_cohort = lifetime.since != 0 and at.found != NULL
+    cdef bint stays_in_cohort = lifetime.since != 0 and at.found != NULL and item_has_ttl(at.found)
     cdef item *row = forest_item(store.trees, key.bytes, <uint16_t> key.length, length + lifetime_bytes(lifetime))
     if row == NULL:
         no_memory()
