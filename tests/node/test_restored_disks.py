@@ -88,14 +88,15 @@ def test_difference_outlives_snapshots_and_restarts_and_needs_a_majority(tmp_pat
 def test_idle_node_stores_that_its_last_write_is_committed(tmp_path):
     """After a kill, only that tells an acknowledged write from one that another leader may replace in silence."""
     with quorate.Node("a", data_dir=tmp_path / "a") as node:
-        revision = node.client().put("last", b"", timeout=PATIENCE)
+        node.client().put("last", b"", timeout=PATIENCE)
+        index = node.status()["applied"]
 
         def stored_commit():
             with contextlib.suppress(StorageError):  # it was read in the middle of a write
                 return replay(str(tmp_path / "a" / "log")).hard_state[2]
             return 0
 
-        until(lambda: stored_commit() >= revision)
+        until(lambda: stored_commit() >= index)
 
 
 @pytest.mark.parametrize("settings", [(), SHORT_LOGS], ids=["log", "snapshot"])

@@ -36,9 +36,11 @@ cdef int check_not_outvoted(Loop *loop, object storage) except -1:
 
 cdef int stop_outvoted(Loop *loop) except -1 nogil:
     cdef vector[uint8_t] note
-    encode_pair(loop.core.history.conflict_index, loop.core.log.last_index, &note)
+    cdef uint64_t first = loop.core.history.conflict_index + loop.store.revision_offset
+    cdef uint64_t last = loop.core.log.last_index + loop.store.revision_offset
+    encode_pair(first, last, &note)
     write_note(loop.snapshots, OUTVOTED_NOTE, &note)  # if this fails, the next start compares again
-    return raise_outvoted(loop, loop.core.history.conflict_index, loop.core.log.last_index)
+    return raise_outvoted(loop, first, last)
 
 
 cdef int rollbacks_tick(Loop *loop) except -1 nogil:
