@@ -103,7 +103,8 @@ def test_writes_without_a_majority_provably_did_not_happen() -> None:
             client.get("k", timeout=0.2)
         with pytest.raises(NoQuorum, match="majority"):
             client.put("k", b"", timeout=1.5)
-        assert client.get("k", consistency="local") is None
+        with pytest.raises(NoQuorum, match="never caught up"):
+            client.get("k", consistency="local", timeout=0.2)
         assert "follower" in repr(node) or "candidate" in repr(node)
 
 

@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import threading
+import time
 
 import pytest
 
@@ -27,7 +28,8 @@ def recover_directory(fleet, times=1):
     fleet.run("abc")
     fleet.put("a", b"kept")
     old = fleet.card("a")["cluster"]
-    fleet.kill("abc")
+    fleet.kill("bc")  # first, so that a has the newest log
+    fleet.kill("a")
     for _ in range(times):
         assert invoke("recover", "a", "--force-new-cluster", "--yes", cwd=fleet.folder).exit_code == 0
     return old
@@ -48,6 +50,7 @@ def test_one_command_recovers_and_empty_nodes_follow(fleet):
     fleet.waits("b", "a leader")
     until(lambda: all(fleet.has_read_card("a", name) for name in "bc"))
     fleet.waits("a", "quorate recover")  # it gives no advice while it has yet to ask a new address
+    before_recovery = time.time_ns() // 1000
     unconfirmed = recover(fleet, "bca")
     assert unconfirmed.exit_code != 0
     assert "the data of b, c" in unconfirmed.output
@@ -56,7 +59,7 @@ def test_one_command_recovers_and_empty_nodes_follow(fleet):
     fleet.wait_ready("abc")
     fleet.settle("abc")
     assert fleet.get("b") == b"kept"
-    assert fleet.put("b", b"new") > revision + 10**9
+    assert fleet.put("b", b"new") > before_recovery > revision
 
 
 def test_survivor_with_an_older_log_is_refused_and_later_keeps_its_files_aside(fleet):

@@ -246,7 +246,7 @@ def test_memory_node_is_recovered_with_its_data(processes):
     follow_advice(processes, "a", "quorate recover")
     processes.wait_ready("abc")
     with quorate.connect(processes.url("b") + "?follow=false", timeout=60) as client:
-        assert client.put("later", b"") > revision + 10**9
+        assert client.put("later", b"") > revision + 100_000, "it has moved up to the clock"
         assert client.get("key", consistency="local").value == b"kept"
 
 

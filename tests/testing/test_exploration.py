@@ -16,7 +16,7 @@ import quorate.app as q
 from app.support.event_loop import in_event_loop
 from postgres.conftest import installed
 from quorate import InvalidArgument
-from quorate.app.cleanup.expiry import ExpiryScan
+from quorate.app.worker.runs import WorkerRuns
 from quorate.testing import Exploration, ExplorationFailed, PostgresServer, explore
 
 app = q.App("explored")
@@ -252,19 +252,19 @@ async def test_slow_move_does_not_use_up_the_timeout_of_its_step():
 @in_event_loop
 async def test_step_is_a_point_if_it_runs_while_its_worker_is_still_starting(monkeypatch):
     async def scenario(rig, log):
-        async def start_late(scan):
+        async def start_late(*arguments):
             while not log:
                 await asyncio.sleep(0.001)
-            await start(scan)
+            await start(*arguments)
 
         await Steps.at("a").start(1, after=60)
         await rig.kill(rig.workers[0])
         await rig.clock.advance(60)
         with monkeypatch.context() as patch:
-            patch.setattr(ExpiryScan, "start", start_late)
+            patch.setattr(WorkerRuns, "store_offers", start_late)
             await rig.start_worker()
 
-    start = ExpiryScan.start
+    start = WorkerRuns.store_offers
     assert (await explore(app, scenario, provide=fakes, workers=1, faults=["error"])).points == 1
 
 

@@ -14,7 +14,7 @@ import pytest
 import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, Counter, Gate, rigged, until
-from quorate import NoQuorum, Overloaded, RequestTimeout, Unreachable
+from quorate import NoQuorum, Overloaded, RequestTimeout, TooLate, Unreachable
 from quorate.app.calling import caller
 from quorate.app.core import _core
 from quorate.app.core._core import Durations
@@ -108,7 +108,7 @@ async def test_calls_are_refused_on_arrival_once_the_queue_is_longer_than_their_
     await until(lambda: sum(call.done() for call in calls), 15)
     gate.open()
     outcomes = await asyncio.gather(first, *calls, return_exceptions=True)
-    assert [type(outcome) for outcome in outcomes] == [type(None)] * 6 + [Overloaded] * 15
+    assert [type(outcome) for outcome in outcomes] == [type(None)] * 6 + [TooLate] * 15
     assert started == ["first", "0", "1", "2", "3", "4"]
 
 

@@ -234,16 +234,16 @@ class Broken:
 
 
 @pytest.mark.parametrize("annotation", ["datetime.Day", Broken])
-def test_missing_attribute_in_an_annotation_is_both_errors(annotation):
+def test_missing_attribute_in_an_annotation_is_a_config_error(annotation):
     with pytest.raises(ConfigError, match=r"work\.start.*'Day'.*circular import") as raised:
         q.App("shop").task(function_with(annotation))
-    assert isinstance(raised.value, AttributeError)
+    assert isinstance(raised.value.__cause__, AttributeError)
 
 
-def test_missing_name_in_an_annotation_is_both_errors():
+def test_missing_name_in_an_annotation_is_a_config_error():
     with pytest.raises(ConfigError, match=r"work\.start.*'Day'.*TYPE_CHECKING") as raised:
         q.App("shop").task(function_with("Day"))
-    assert isinstance(raised.value, NameError)
+    assert isinstance(raised.value.__cause__, NameError)
 
 
 def test_circular_import_is_explained(tmp_path):

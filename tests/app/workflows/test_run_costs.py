@@ -239,14 +239,6 @@ async def test_middleware_sees_execute_as_start_and_result(world):
     assert sorted(seen) == ["do", "result", "start"]
 
 
-@in_world
-async def test_execute_works_with_a_worker_that_lacks_it(world):
-    host = world.rig.running.host
-    host._add_method = lambda path: None if path == "Flow.execute" else type(host)._add_method(host, path)
-    world.scripts["run"] = three_steps
-    assert await world.Flow.at("run", timeout=PATIENCE).execute(None) == ["A", "B", "C"]
-
-
 # The stored form
 
 

@@ -483,7 +483,7 @@ def _judge_backlog(backlog: Mapping[str, Backlog]) -> Iterator[Reason]:
 def _describe(component: str, pile: WorkCount, noun: str) -> str:
     """
     >>> _describe("Cart", WorkCount(5000, 200.0, True), "waiting message")
-    'Cart has at least 5,000 waiting messages, the oldest for at least 3 min'
+    'Cart has at least 5,000 waiting messages, the oldest for at least 3.3 minutes'
     """
     least, age = "at least " * pile.is_partial, format_duration(pile.age)
     return f"{component} has {least}{_count(pile.count, noun)}, {'the oldest ' * (pile.count > 1)}for {least}{age}"
