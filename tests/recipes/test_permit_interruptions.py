@@ -132,6 +132,8 @@ def is_interrupted(name, point):
     # Python handles a signal when it enters a function, and when a function written in C has returned.
     def count(frame, event, argument):
         nonlocal point
+        if event == "call" and frame.f_code.co_qualname in ("Permits.__enter__", "Term.__enter__"):
+            return  # acquire() has returned and no block has begun, so the program holds, as after a bare acquire()
         point -= event in ("call", "c_return")
         if point == 0:
             raise KeyboardInterrupt

@@ -209,9 +209,6 @@ class ThreadHandle(SafeExit, Handle):
             self._forget(block)
             raise
 
-    def _enter_scope(self) -> None:
-        """Do nothing: a thread cannot be canceled."""
-
     def _exit(self, left: list[Block], value: BaseException | None) -> None:
         owner = self._leaving_owner()
         try:

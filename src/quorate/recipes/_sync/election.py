@@ -53,7 +53,6 @@ class Term(HeldPermit, ThreadHandle):
         self._release(timeout)
 
     def __enter__(self) -> Term:
-        self._enter_scope()
         return self
 
 

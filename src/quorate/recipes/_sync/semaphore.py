@@ -35,7 +35,6 @@ class Permits(HeldPermit, ThreadHandle):
         self._release(timeout)
 
     def __enter__(self) -> Permits:
-        self._enter_scope()
         return self
 
 
