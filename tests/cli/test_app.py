@@ -241,9 +241,16 @@ def test_changed_program_is_loaded_again(program: Path, url: str) -> None:
         assert command.end(signal.SIGINT) == 0
 
 
-def test_app_without_a_url_starts_a_cluster(program: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("options", [[], ["--url="], ["--workers=2"], ["--up", "--url=unix:/nowhere"]])
+def test_app_starts_no_cluster_unless_it_is_asked_to(program: Path, options: list[str]) -> None:
+    done = quorate_app("run", "shop:app", *options, folder=program)
+    assert (done.exit_code, "--up" in done.output, "QUORATE_URL" in done.output) == (2, True, True), done.output
+    assert not (program / "quorate-data").exists()
+
+
+def test_app_with_up_starts_a_cluster(program: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(program)
-    with kept_ports(program, 1), Command("app", "run", "shop:app", "--workers=2", cwd=program) as command:
+    with kept_ports(program, 1), Command("app", "run", "shop:app", "--up", "--workers=2", cwd=program) as command:
         started(command, 2)
         until(lambda: sum(slots_of("").values()) == 17)  # the cluster is found by its directory
         assert command.end(signal.SIGINT) == 0
@@ -333,7 +340,7 @@ def test_unreachable_cluster_is_an_error(program: Path) -> None:
 
 def test_directory_that_cannot_contain_a_cluster_is_named(program: Path) -> None:
     (program / "quorate-data").write_text("a file", encoding="utf-8")
-    done = quorate_app("run", "shop:app", folder=program)
+    done = quorate_app("run", "shop:app", "--up", folder=program)
     assert done.exit_code == 2
     assert "cannot start a cluster with `quorate up`: quorate-data is a file" in done.output
 

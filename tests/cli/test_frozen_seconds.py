@@ -27,7 +27,7 @@ def parse_for_django(words):
 def test_worker_of_a_supervisor_gets_the_option(parse, text, seconds):
     def settings_of(words):
         options = parse([word for word in words if word.startswith("--frozen-seconds")])
-        del options["reload"], options["with_console"]
+        del options["up"], options["reload"], options["with_console"]
         return apply_options(**options)
 
     supervisor = settings_of([f"--frozen-seconds={text}"] if text else [])

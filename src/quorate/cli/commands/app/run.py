@@ -26,8 +26,9 @@ __all__ = ["run"]
 @click.option(
     "--url", cls=UrlOption, envvar=VARIABLE, metavar="URL",
     help="quorate://host:port,host:port, or the URL of PostgreSQL, etcd, ZooKeeper or Consul.  "
-    "[default: QUORATE_URL, or a cluster on this machine]",
+    "[default: QUORATE_URL, or `quorate up` in this directory]",
 )  # fmt: skip
+@click.option("--up", is_flag=True, help="For development: start a cluster in this directory, unless one runs there.")
 @click.option(
     "--workers", type=click.IntRange(1, 1000), default=1, show_default=True, metavar="N",
     help="Number of processes. Processes that exit are restarted.",
@@ -96,12 +97,10 @@ __all__ = ["run"]
 )  # fmt: skip
 @console_option
 @click.option("--parent", type=int, hidden=True)
-def run(url: str | None, reload: bool, with_console: bool, **options: Any) -> None:
+def run(url: str | None, up: bool, reload: bool, with_console: bool, **options: Any) -> None:
     """Run workers of the app APP in MODULE.
 
     On SIGTERM or Ctrl-C, they hand their keys over to other workers and exit.
-
-    Without a URL, the command uses the cluster that `quorate up` runs in this directory, or starts one there.
 
     Exit codes: 0 after a signal; 1 a worker failed; 2 the app or an option is invalid.
     """
@@ -109,17 +108,26 @@ def run(url: str | None, reload: bool, with_console: bool, **options: Any) -> No
     from quorate.cli.commands.app.workers import apply_options, run_worker, supervise, worker_command
 
     configure_logging(sys.stderr, level=options["log_level"], log_format=options["log_format"])
+    if up and url:
+        raise ConfigError(
+            f"--up uses a cluster in this directory, but --url or {VARIABLE} names one too: remove either"
+        )
     settings, workers = apply_options(url=url or local_url(), **options), options["workers"]
     if settings.url is None:
         from quorate.cli.commands.up import run_cluster
 
         load(settings.target)  # report a broken app before starting a cluster
+        if not up:  # a container that lacks its URL must not serve from a cluster of its own
+            raise ConfigError(
+                f"no cluster to join: set {VARIABLE} or --url, or add --up to start one in this directory for "
+                "development"
+            )
         words = [f"--workers={workers}", *(["--reload"] if reload else [])]
         try:
             directory = ClusterDirectory(Path(DEFAULT_DIRECTORY), nodes=None, port=None)
         except ConfigError as error:
             raise ConfigError(
-                f"cannot start a cluster with `quorate up`: {error}; or set --url to use a running one"
+                f"cannot start a cluster with `quorate up`: {error}; or replace --up with the --url of a running one"
             ) from None
         code = run_cluster(directory, worker_command(settings, *words), with_console=with_console)
         raise SystemExit(0 if code == 130 else code)  # Ctrl-C is the normal way to stop

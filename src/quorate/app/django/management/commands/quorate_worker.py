@@ -44,9 +44,9 @@ __all__ = ["Command"]
 _OPTIONS: Final = {
     option.opts[0].removeprefix("--").replace("-", "_"): option
     for option in run.params
-    if isinstance(option, click.Option)
+    if isinstance(option, click.Option) and option.name != "up"
 }
-"""The options of ``quorate app run``, by the names that ``call_command()`` takes."""
+"""The options of ``quorate app run``, by the names that ``call_command()`` takes. The settings name the cluster."""
 _OWN_HELP: Final = {
     "url": "The URL of the cluster or service.  [default: QUORATE_URL, or the project's database]",
     "queue": "Take only these queues, separated by commas. Can be repeated.  [default: all queues]",
@@ -91,6 +91,7 @@ class Command(ProcessAwareCommand):
             hide_passwords_in_argv()
         options = parse_options(given)
         reload, with_console = options.pop("reload"), options.pop("with_console")
+        del options["up"]
         if given_url := options.pop("url"):
             os.environ[OPTION_VARIABLE] = given_url
             stack.callback(os.environ.pop, OPTION_VARIABLE)
