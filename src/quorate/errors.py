@@ -247,9 +247,6 @@ class CallFailed(QuorateError):
     """
 
     _declared: bytes = b""  # the encoded exception, if its class is declared with @app.error
-    _has_run = True  # False if the activation failed, and not the method
-    _is_outage = False  # the code passed on an error that says that something else is not available
-    _is_prevented = False  # Quorate itself raised that error, for a reason that is no fault of the code
 
     def __init__(self, message: str, *, type: str = "", text: str = "") -> None:
         super().__init__(message)

@@ -9,7 +9,7 @@ import pytest
 import quorate.app as q
 from app.support.fault_rig import PATIENCE, Gate, rigged
 from quorate import CallFailed, Indeterminate, NotHappened, TooLate
-from quorate.app.core.records.failures import decode_error, encode_error
+from quorate.app.core.records.failures import CallPrevented, decode_error, encode_error
 from quorate.app.model.extensions import outcome_of
 from quorate.app.runtime import mailbox
 
@@ -82,7 +82,7 @@ async def test_refusal_that_a_method_passes_on_is_no_failed_attempt(rig, refusal
     desk = await busy_desk(rig)
     with pytest.raises(CallFailed) as raised:
         await desk.at("idle", timeout=2 * PATIENCE).pass_on()
-    assert (raised.value.type, raised.value._is_prevented) == ("TooLate", True)
+    assert (raised.value.type, isinstance(raised.value, CallPrevented)) == ("TooLate", True)
 
 
 @rigged

@@ -28,7 +28,7 @@ from quorate.app.common.entropy import random_id
 from quorate.app.common.transient import is_transient
 from quorate.app.core._core import BaseCaller, Outgoing, StepContext
 from quorate.app.core.records.call_id import CallId, fingerprint
-from quorate.app.core.records.failures import MovedTo, decode_error
+from quorate.app.core.records.failures import ActivationFailed, FailedInOutage, MovedTo, decode_error
 from quorate.app.core.records.slots import Claim, place_of
 from quorate.app.core.records.wire import CREDITS, PING, Call, End, Extra, Failure, HandOver, Message, Publish, Reply
 from quorate.app.model.context import MAYBE_WAITING, Context, current, read_only_refusal
@@ -213,7 +213,7 @@ class Caller(BaseCaller):
         """Return when a call whose attempt has failed may be routed again. Otherwise raise its error."""
         wait = outgoing.outage_wait
         is_from_outage = wait is not None and await _is_refused_by_outage(outgoing.method, error, wait)
-        if isinstance(error, CallFailed) and error._has_run and not is_from_outage:
+        if isinstance(error, CallFailed) and not isinstance(error, ActivationFailed) and not is_from_outage:
             raise error
         if isinstance(error, NoSuchRun) and await self._wait_for_enqueued_task(outgoing):
             outgoing.call = copy.copy(outgoing.call)
@@ -632,7 +632,7 @@ async def _prepare_for_outage(outgoing: Outgoing, wait: OutageWait) -> None:
 async def _is_refused_by_outage(method: Method, error: QuorateError, wait: OutageWait) -> bool:
     """Return whether an attempt repeats a call after an error that other callers would raise at once."""
     if isinstance(error, CallFailed):  # a nested call may have met the outage
-        return bool(method.idempotent and error._is_outage and await wait.may_repeat())
+        return bool(method.idempotent and isinstance(error, FailedInOutage) and await wait.may_repeat())
     if isinstance(error, Overloaded):  # the calls that hung in the outage have spoiled the receiver's estimates
         return await wait.may_repeat()
     if isinstance(error, (Moved, Unreachable, Indeterminate)) or not is_transient(error):

@@ -22,6 +22,7 @@ import msgspec
 from quorate.app.calling.caller import Caller
 from quorate.app.common.transient import is_transient
 from quorate.app.core._core import Changes, calls_of_messages
+from quorate.app.core.records.failures import ActivationFailed, CallPrevented
 from quorate.app.core.records.messages import PAIR_BYTES, StoredMessage
 from quorate.app.core.records.slots import Claim, Slot
 from quorate.app.core.records.wire import Call
@@ -226,8 +227,8 @@ class Outbox(WorkKind):
         if isinstance(error, Indeterminate) or (isinstance(error, Moved) and not changes):
             self._lost_at[message.component] = now
         if isinstance(error, CallFailed):
-            if not error._has_run or error._is_prevented:
-                return Prevented(error, None if error._has_run else owner)
+            if isinstance(error, CallPrevented):
+                return Prevented(error, owner if isinstance(error, ActivationFailed) else None)
         elif self._signals.must_wait(message.component, error, message.sent_at):
             return Prevented(error)  # with an owner, this would also block the run's other messages
         elif not isinstance(error, InvalidArgument):

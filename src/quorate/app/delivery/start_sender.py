@@ -10,6 +10,7 @@ from typing import Final, NamedTuple, final
 
 import msgspec
 
+from quorate.app.core.records.failures import CallPrevented
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.slots import Claim, Slot
 from quorate.app.core.records.wire import ROW, Call, Extra
@@ -105,7 +106,7 @@ class StartSender:
         for row, outcome in zip(rows, outcomes, strict=False):
             if outcome == STARTED:
                 self._started.append(row)
-            elif isinstance(outcome, CallFailed) and outcome._has_run and not outcome._is_prevented:
+            elif isinstance(outcome, CallFailed) and not isinstance(outcome, CallPrevented):
                 self._failed.append(row._replace(message=msgspec.structs.replace(row.message, failures=1)))
             else:
                 self._failed.append(row)

@@ -15,6 +15,7 @@ from starlette.concurrency import run_in_threadpool
 from starlette.requests import ClientDisconnect
 
 from quorate.app.common.transient import is_transient
+from quorate.app.core.records.failures import CallPrevented
 from quorate.app.http.events import (
     COMMENT,
     MEDIA_TYPE,
@@ -327,7 +328,7 @@ def _accepts_events(request: Request) -> bool:
 
 def _raise_if_write_refused(parsed: ParsedRequest, error: CallFailed) -> None:
     """Raise HttpProblem if a method has failed because its request may only read."""
-    if parsed.may_only_read and error._is_prevented and error.original.type == AccessDenied.__name__:
+    if parsed.may_only_read and isinstance(error, CallPrevented) and error.original.type == AccessDenied.__name__:
         raise HttpProblem("Forbidden", "a request from another site may only read: use POST") from None
 
 

@@ -13,6 +13,7 @@ from typing import Any, Final, final
 from fastapi import Response
 from pydantic import PydanticUserError
 
+from quorate.app.core.records.failures import ActivationFailed, FailedInOutage
 from quorate.app.http.results import json_encoder, shown_attributes
 from quorate.app.model.extensions import Extensions
 from quorate.app.workflows.journal.records import shorten
@@ -128,11 +129,12 @@ def problem_of(error: Exception, extensions: Extensions) -> HttpProblem:
     for temporary in _TEMPORARY_ERRORS:
         if isinstance(error, temporary):
             return unavailable(temporary.__name__, error)
+    if isinstance(error, ActivationFailed):
+        return unavailable("NotHappened", error)
+    if isinstance(error, FailedInOutage):  # a part of the method's work may be done
+        return unavailable("Indeterminate", error)
     if isinstance(error, CallFailed):
-        if not error._has_run:
-            return unavailable("NotHappened", error)
-        # After an outage inside the method, a part of its work may be done.
-        return unavailable("Indeterminate", error) if error._is_outage else HttpProblem("Failed")
+        return HttpProblem("Failed")
     if isinstance(error, ConfigError):  # the app is not running here
         return unavailable("NotHappened", error)
     _log.error("an HTTP request has failed", exc_info=error)

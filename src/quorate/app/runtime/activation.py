@@ -11,6 +11,7 @@ from typing import Any, Final, final
 
 from quorate.app.common.durations import Duration, to_seconds
 from quorate.app.core._core import InThisTask, new_message, set_collected
+from quorate.app.core.records.failures import ActivationFailed, FailedInOutage
 from quorate.app.model.component import Component
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.invocation import Hold, Holder, InternalCall, Invocation, Refused
@@ -124,9 +125,10 @@ class Activation(Mailbox):
                 text = f"it took longer than {ACTIVATE_SECONDS:g} s"
                 error = CallFailed(f"{self} could not be activated: {text}", type="TimeoutError", text=text)
             self.environment.problems.add(self.owned, self.key, hook, error)
-            if isinstance(error, CallFailed):
-                error._has_run = False
-                error = Unreachable(str(error)) if error._is_outage else error  # callers retry this
+            if isinstance(error, FailedInOutage):
+                error = Unreachable(str(error))  # callers retry this
+            elif isinstance(error, CallFailed):
+                error = ActivationFailed.from_hook(error)
             for invocation in self.take_waiting():
                 if invocation.kind == "cast" and isinstance(error, Unreachable):
                     invocation.busy_seconds = 0.0

@@ -12,7 +12,7 @@ from typing import Any, final
 import msgspec
 
 from quorate.app.core._core import Line, TooLarge
-from quorate.app.core.records.failures import encode_error
+from quorate.app.core.records.failures import CallPrevented, encode_error
 from quorate.app.core.records.wire import CREDITS, Call, End, Reply, SendAnswer
 from quorate.app.model.component import Component
 from quorate.app.model.context import read_only_refusal
@@ -79,9 +79,8 @@ class Incoming(Invocation):
 
     def _answer_error(self, error: QuorateError) -> None:
         if self.is_transaction and isinstance(error, LimitExceeded):  # as for a refused write in a plain call
-            is_full = not isinstance(error, TooLarge)
-            error = CallFailed(f"{self.name}() was not stored: {error}", type="LimitExceeded", text=str(error))
-            error._is_prevented = is_full
+            cls = CallFailed if isinstance(error, TooLarge) else CallPrevented
+            error = cls(f"{self.name}() was not stored: {error}", type="LimitExceeded", text=str(error))
         if self.has_called and not isinstance(error, (CallFailed, Indeterminate)):
             error = Indeterminate(f"{error}; the calls that {self.name}() has made may have happened")
         is_open = self.open_calls > 0 or self.task is not None

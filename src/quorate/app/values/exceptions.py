@@ -28,7 +28,7 @@ import msgspec
 
 from quorate._nesting import check_depth
 from quorate.app.common.transient import is_transient
-from quorate.app.core.records.failures import ENCODING_ERRORS
+from quorate.app.core.records.failures import ENCODING_ERRORS, CallPrevented, FailedInOutage, failure_class
 from quorate.app.values.checks import DECODING_ERRORS
 from quorate.app.values.codec import Codec
 from quorate.app.values.hidden import conceal, mark
@@ -106,7 +106,7 @@ def is_outage_or_refusal(error: BaseException) -> bool:
     define classes with the same names. A request that can never succeed is a failure of the code that makes it.
     """
     if isinstance(error, CallFailed):  # raised by a nested call
-        return error._is_prevented or not error._has_run
+        return isinstance(error, CallPrevented)
     if isinstance(error, PreventedInChild):
         return True
     if members := members_of(error):
@@ -182,22 +182,23 @@ class Exceptions:
         """Return the ``CallFailed`` for an exception. Raises a KeyboardInterrupt again if Ctrl-C may have caused it."""
         if isinstance(error, KeyboardInterrupt) and _can_be_ctrl_c():
             raise error
-        name, text = type(error).__name__, self.text_of(error)
-        failure = CallFailed(f"{where} raised {name}: {text}", type=name, text=text)
+        name = "CallFailed" if isinstance(error, (CallPrevented, FailedInOutage)) else type(error).__name__
+        text = self.text_of(error)
+        is_outage = isinstance(error, FailedInOutage) or is_transient(error)
+        cls = failure_class(is_outage=is_outage, is_prevented=is_outage_or_refusal(error))
+        failure = cls(f"{where} raised {name}: {text}", type=name, text=text)
         # The error comes from a nested call. Pass on its encoded exception, whose class an outer caller may know.
         if isinstance(error, CallFailed):
             failure.__cause__, failure._declared = error.original, error._declared
-            failure._is_outage, failure._is_prevented = error._is_outage, is_outage_or_refusal(error)
         else:
             failure._declared = self.encode(error)
-            failure._is_outage, failure._is_prevented = is_transient(error), is_outage_or_refusal(error)
         return failure
 
     def warn(self, failure: CallFailed, error: BaseException, *, has_caller: bool) -> None:
         """Log a wrapped exception, unless it is declared with ``@app.error`` and a caller receives it."""
         log_text = _shortened(str(failure))
         # Log an outage at most once a second, because it makes every call fail in the same way.
-        if failure._is_outage:
+        if isinstance(failure, FailedInOutage):
             if time.monotonic() >= self._outage_logged_at + 1.0:
                 self._outage_logged_at = time.monotonic()
                 _log.warning("%s", log_text)

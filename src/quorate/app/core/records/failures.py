@@ -11,7 +11,10 @@ from quorate.app.core.records.slots import Claim
 from quorate.app.core.records.wire import Failure
 from quorate.errors import CallFailed, Moved, Overloaded, QuorateError, TooLate
 
-__all__ = ["ENCODING_ERRORS", "MovedTo", "RecentCalls", "decode_error", "encode_error"]
+__all__ = [
+    "ENCODING_ERRORS", "ActivationFailed", "CallPrevented", "FailedInOutage", "MovedTo", "RecentCalls", "decode_error",
+    "encode_error", "failure_class",
+]  # fmt: skip
 
 TEXT_MAX: Final = 100_000
 ENCODING_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
@@ -42,6 +45,36 @@ class MovedTo(Moved):
         self.claim = claim
 
 
+class CallPrevented(CallFailed):
+    """Quorate itself raised the call's error, for a reason that is no fault of the code. This uses up no attempt."""
+
+
+class ActivationFailed(CallPrevented):
+    """The key could not be activated, so the method has not run."""
+
+    @classmethod
+    def from_hook(cls, failure: CallFailed) -> ActivationFailed:
+        """Return the error for the calls that have waited for a hook that has failed."""
+        error = cls(str(failure), type=failure.type, text=failure.text)
+        error.__cause__, error._declared = failure.__cause__, failure._declared
+        return error
+
+
+class FailedInOutage(CallFailed):
+    """The code passed on an error that says that something else is not available."""
+
+
+class PreventedByOutage(CallPrevented, FailedInOutage):
+    """The code passed on an error with which Quorate itself has reported an outage."""
+
+
+def failure_class(*, is_outage: bool, is_prevented: bool) -> type[CallFailed]:
+    """Return the class for the failure of a method that has run."""
+    if is_prevented:
+        return PreventedByOutage if is_outage else CallPrevented
+    return FailedInOutage if is_outage else CallFailed
+
+
 def encode_error(id: int, error: QuorateError) -> Failure:
     """Convert an error into a message."""
     message = _sendable(str(error))
@@ -55,9 +88,9 @@ def encode_error(id: int, error: QuorateError) -> Failure:
             _sendable(error.text),
             declared=error._declared,
             cause=cause,
-            has_run=error._has_run,
-            is_outage=error._is_outage,
-            is_prevented=error._is_prevented,
+            has_run=not isinstance(error, ActivationFailed),
+            is_outage=isinstance(error, FailedInOutage),
+            is_prevented=isinstance(error, CallPrevented),
         )
     if isinstance(error, MovedTo):
         return Failure(id, "Moved", message, worker=error.claim.worker, epoch=error.claim.epoch)
@@ -80,10 +113,10 @@ def decode_error(failure: Failure) -> QuorateError:
         return TooLate(failure.message)
     if failure.error in _CLASSES:
         return _SUBCLASSES.get(failure.raised, _CLASSES[failure.error])(failure.message)
-    error = CallFailed(failure.message, type=failure.raised, text=failure.text)
-    error._declared, error._has_run = failure.declared, failure.has_run
+    cls = failure_class(is_outage=failure.is_outage, is_prevented=failure.is_prevented)
+    error = (cls if failure.has_run else ActivationFailed)(failure.message, type=failure.raised, text=failure.text)
+    error._declared = failure.declared
     error.__cause__ = None if failure.cause is None else decode_error(failure.cause)
-    error._is_outage, error._is_prevented = failure.is_outage, failure.is_prevented
     return error
 
 

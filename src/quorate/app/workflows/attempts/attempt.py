@@ -19,7 +19,7 @@ import msgspec
 
 from quorate.app.common.variables import current_headers
 from quorate.app.core._core import MESSAGE_SECONDS, Step, StepContext
-from quorate.app.core.records.failures import ENCODING_ERRORS
+from quorate.app.core.records.failures import ENCODING_ERRORS, CallPrevented
 from quorate.app.core.records.runs import BLOCKED, Error, JournalEntry, RunRecord
 from quorate.app.core.records.setbacks import FailedAttempt, PreventedAttempt
 from quorate.app.core.records.wire import STEP, Call, Extra
@@ -603,7 +603,7 @@ class Attempt(AttemptResult):
             self._record_prevented_attempt(error)
         elif isinstance(error, RetryAfter):
             self.entry.until = engine.now() + error.seconds
-        elif failure._is_prevented or (engine.is_stopping and is_from_stop_signal(error)):
+        elif isinstance(failure, CallPrevented) or (engine.is_stopping and is_from_stop_signal(error)):
             self._record_prevented_attempt(failure)
         else:
             if not (failure._declared or program.extensions.exceptions.is_declared(error)):
@@ -718,11 +718,10 @@ class Attempt(AttemptResult):
                 answer = await probe.around(self._site.activation, step, functools.partial(self._send, arguments))
         except RetryAfter as error:  # raised here only by a test that injects a fault
             self.entry.until = self._site.engine.now() + error.seconds
+        except CallPrevented as failure:
+            self._record_prevented_attempt(failure)
         except CallFailed as failure:
-            if failure._has_run and not failure._is_prevented:
-                self._fail(failure, policy)
-            else:
-                self._record_prevented_attempt(failure)
+            self._fail(failure, policy)
         except InvalidArgument as error:
             # If the receiver is another run, a retry would not help: that run was started with a different input, has
             # ended, or does not exist.
