@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, get_args
 
 from quorate.app.core.records.slots import SlotId
+from quorate.app.state.base_store import with_defaults
 from quorate.app.state.store import (
     TIMED,
     Address,
@@ -23,7 +24,6 @@ from quorate.app.state.store import (
     Match,
     Row,
     StateStore,
-    scan_back,
 )
 from quorate.errors import LimitExceeded, Moved
 
@@ -325,7 +325,7 @@ class StateStoreSuite:
             await self._write(ANNA, None, *entries[start : start + step])
         await self._write(BEN, None, _entry("item", b"n/999"))
         for low, high, limit in ((0, len(names) - 1, 1000), (0, len(names) - 1, 3), (2, 9, 100), (20, 290, 40)):
-            page = await scan_back(self.store, ANNA, "item", names[low], names[high], limit)
+            page = await with_defaults(self.store).scan_back(ANNA, "item", names[low], names[high], limit)
             _expect(page, entries[low:high][::-1][:limit])
 
     # Indexes

@@ -692,9 +692,9 @@ MESSAGE_BUGS = (
         "9901f742",
         (
             Edit(
-                "quorate.app.delivery.scheduler",
-                'hasattr(type(store), "first_due")',
-                'hasattr(store, "first_due")',
+                "quorate.app.state.base_store",
+                '"check_writable", "scan_back")',
+                '"check_writable", "scan_back", "take_many", "first_due")',
             ),
         ),
         needs="a user's store that has its own due(), and passes unknown names on to one of Quorate's stores",

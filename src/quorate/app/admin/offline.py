@@ -6,8 +6,7 @@ from contextlib import AbstractAsyncContextManager
 
 from quorate.app.admin.connection import Admin
 from quorate.app.stores.binding import CLUSTER
-from quorate.app.tasks.counting.census import SearchableStore
-from quorate.app.tasks.counting.offline import open_for_reading
+from quorate.app.tasks.counting.offline import BuiltInStore, open_for_reading
 from quorate.app.tasks.programs import Programs, read_workflows_and_tasks
 
 __all__ = ["known_programs", "open_offline_store"]
@@ -18,7 +17,7 @@ async def known_programs(admin: Admin) -> Programs:
     return await read_workflows_and_tasks(admin.client, admin.table)
 
 
-def open_offline_store(admin: Admin, url: str = CLUSTER) -> AbstractAsyncContextManager[SearchableStore]:
+def open_offline_store(admin: Admin, url: str = CLUSTER) -> AbstractAsyncContextManager[BuiltInStore]:
     """Open the app's store for reads and searches. ``url`` is that of ``--store``.
 
     Raises Unreachable if only a worker can read the store, and ConfigError for another database.

@@ -11,7 +11,8 @@ import msgspec
 from quorate.app.admin.connection import Admin, NoWorker
 from quorate.app.admin.requests import Entries, Keys, Load, Read, Scan
 from quorate.app.placement.copies import check_store_owner
-from quorate.app.state.store import Address, BulkStore, Entry, Kind, Listed, Row, StateStore
+from quorate.app.state.base_store import BaseStore
+from quorate.app.state.store import Address, BulkStore, Entry, Kind, Listed, Row
 from quorate.app.stores.binding import CLUSTER, StoreRecord, open_catalog, store_of
 from quorate.app.stores.cluster import ClusterRows, ClusterStore
 from quorate.errors import LimitExceeded, Unreachable
@@ -53,6 +54,11 @@ class WorkerReader:
         page = await self.scan(address, kind, start, end, limit // 2)
         return page and page + await self.scan(address, kind, page[-1].name + b"\0", end, limit - len(page))
 
+    async def scan_page(self, address: Address, start: bytes, end: bytes, limit: int) -> tuple[list[Entry], bool]:
+        """See :class:`BaseStore`."""
+        entries = await self.scan(address, "item", start, end, limit)
+        return entries, len(entries) == limit
+
     async def entries(
         self, component: str, kind: Listed, of: Address | None, after: Row | None, limit: int
     ) -> list[Row]:
@@ -67,7 +73,7 @@ class WorkerReader:
         return page and page + await self.entries(component, kind, of, page[-1], limit - len(page))
 
 
-type Reader = StateStore | WorkerReader
+type Reader = BaseStore | WorkerReader
 
 
 @contextlib.asynccontextmanager

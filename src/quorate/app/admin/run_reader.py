@@ -30,7 +30,7 @@ from quorate.app.indexes.builds import watched_builds
 from quorate.app.indexes.queries import describe_progress
 from quorate.app.model.search import Count, Find, IndexNotReady, Page, Query, index_prefix
 from quorate.app.placement.table import explain_undeclared
-from quorate.app.state.store import Address, IndexRange, IndexStore, scan_page
+from quorate.app.state.store import Address, IndexRange, IndexStore
 from quorate.app.stores.binding import CLUSTER
 from quorate.app.tasks.dispatch.roster import explain_wait, find_pause, is_unattended
 from quorate.app.tasks.intake.lookups import count_enqueued
@@ -268,7 +268,7 @@ class AppRuns:
 
     async def find_loaded(self, workflow: str) -> list[FoundRun]:
         """Return the runs that are executing or stuck. Only those have a reminder for the next owner of their slot."""
-        assert hasattr(self.store, "due"), "the reader is direct"
+        assert not isinstance(self.store, WorkerReader), "the reader is direct"
         keys = {}
         for slot in range(self.admin.declaration(workflow).slots):
             async for entry in self.store.due((workflow, slot), NEXT_OWNER):
@@ -297,7 +297,7 @@ class AppRuns:
     def _journal(self, run: FoundRun) -> JournalReader:
         address = self._address(run.workflow, run.key)
         scan = functools.partial(self.store.scan, address)
-        return JournalReader(scan, functools.partial(scan_page, self.store, address), run.head, run.record)
+        return JournalReader(scan, functools.partial(self.store.scan_page, address), run.head, run.record)
 
     async def make_rows(self, runs: Sequence[FoundRun], filter: RunFilter) -> list[tuple[bytes, RunRow]]:
         """Return the positions and the rows of those runs that match. See also :meth:`complete`."""

@@ -131,7 +131,7 @@ class ExpiryScan:
             self._running -= 1
         slots, now = self._slots(definition), self._clock.now()
         due = max(min(map(self._due, slots), default=math.inf), now + shortest)
-        needs_rounds = expire is not None or longest == shortest or hasattr(self._storage.store, "purge")
+        needs_rounds = expire is not None or longest == shortest or self._storage.store.keeps_tombstones
         if needs_rounds or not all(owned.state.is_compact for owned in slots):
             self._schedule(definition, min(due - now, longest))
         else:
@@ -159,8 +159,8 @@ class ExpiryScan:
             rounds = await self._plan(definition, slots, now)
         if rounds:
             await self._scan(definition, rounds)
-        if (purge := getattr(storage.store, "purge", None)) is not None and self._slots(definition):
-            await purge(self._clock.now())
+        if self._slots(definition):
+            await storage.store.purge(self._clock.now())
 
     async def _take_due_slots(self, definition: Definition, now: float) -> list[OwnedSlot]:
         """Return the due slots whose former owners cannot commit. Another one stays due; the scheduler reports why."""

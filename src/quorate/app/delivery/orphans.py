@@ -22,8 +22,9 @@ from quorate.app.core.records.slots import SlotId, claim_key
 from quorate.app.model.definition import Definition
 from quorate.app.placement.table import PLACES, Table, Worker
 from quorate.app.placement.watcher import TableWatcher
+from quorate.app.state.base_store import BaseStore
 from quorate.app.state.scan import PacedScan
-from quorate.app.state.store import Row, StateStore
+from quorate.app.state.store import Row
 from quorate.app.stores.reserve import commit_with_reserve
 
 __all__ = ["OrphanFinder"]
@@ -42,7 +43,7 @@ class OrphanFinder:
     """Decides which slots of absent daemons one worker should own. ``changed`` is set by each change of placement."""
 
     def __init__(
-        self, client: Client, watcher: TableWatcher, store: StateStore, definitions: Iterable[Definition]
+        self, client: Client, watcher: TableWatcher, store: BaseStore, definitions: Iterable[Definition]
     ) -> None:
         self.changed: Final = asyncio.Event()
         self._client = client
@@ -104,8 +105,7 @@ class OrphanFinder:
         if not [entry async for entry in self._store.due(slot_id, time.time())]:
             unchanged = op.mod_revision(key) == touched.revision
             await commit_with_reserve(self._client.transaction().when(unchanged).then(op.delete(key)))
-            if (forget_slot := getattr(self._store, "forget_slot", None)) is not None:
-                await forget_slot(slot_id, touched.revision)
+            await self._store.forget_slot(slot_id, touched.revision)
 
     async def _places_with_messages(self, component: str) -> list[str]:
         places, scan = dict[str, None](), PacedScan(partial(self._store.entries, component, "message", None), PAGE_ROWS)

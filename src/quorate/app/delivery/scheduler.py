@@ -12,7 +12,7 @@ import itertools
 import logging
 import math
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, Protocol, final
+from typing import Final, Protocol, final
 
 from quorate.app.common.repeats import Repeats
 from quorate.app.core.records.runs import BACKLOG, ERASURE, is_for_next_owner
@@ -315,13 +315,9 @@ async def _survey(slots: list[OwnedSlot]) -> Mapping[SlotId, float]:
     """Take slots, and return for some of them a time before which nothing is due. Only our own stores can tell."""
     if len(slots) < 2:
         return {}
-    store: Any = slots[0].state.storage.store
-    # Look at the class: a wrapper may forward first_due() to a store, and yet have its own due().
-    if not hasattr(type(store), "first_due"):
-        return {}
+    store = slots[0].state.storage.store
     taken = await store.take_many({owned.slot_id: owned.epoch for owned in slots})
     slots, can_preload = [owned for owned in slots if owned.slot_id in taken], has_eager_loads(store)
     for owned in slots:
         owned.state.mark_taken(can_preload)
-    first_due: Mapping[SlotId, float] = await store.first_due([owned.slot_id for owned in slots])
-    return first_due
+    return await store.first_due([owned.slot_id for owned in slots])

@@ -281,8 +281,7 @@ class HealthMonitor:
         for component in [*self.host.active][:1] * 2:
             try:
                 await self._store.get(Address(component, 0, b""), "failed", b"probe")
-                if (check_writable := getattr(self._store, "check_writable", None)) is not None:
-                    await check_writable()
+                await self._store.check_writable()
             except Exception as raised:  # a custom store may raise anything
                 error = _describe(raised)
             else:

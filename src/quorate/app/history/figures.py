@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, cast
 
 from quorate.app.common.batches import read_each
 from quorate.app.core.records.head import decode_head
@@ -11,7 +11,8 @@ from quorate.app.health.growth import StoreGrowth
 from quorate.app.health.status import Backlog, HistorySize
 from quorate.app.history.oldest import ERASABLE_STATUSES, decode_times, runs_with_status
 from quorate.app.placement.table import Table
-from quorate.app.state.store import Address, IndexStore, Match, scan_page
+from quorate.app.state.base_store import BaseStore
+from quorate.app.state.store import Address, IndexStore, Match
 from quorate.app.workflows.replay.program import Program
 
 __all__ = ["RUN_KEYS", "add_history_sizes", "add_history_starts", "count_erasable_runs"]
@@ -79,7 +80,7 @@ async def _measure_run(store: IndexStore, workflow: str, match: Match) -> tuple[
     """Return the number of keys and bytes that a run takes. Only the first page of a long journal is measured."""
     values = []
     if decode_head(match.head).generations:
-        items, _ = await scan_page(store, Address(workflow, 0, match.key), b"", b"\xff", SAMPLE_ROWS)
+        items, _ = await cast(BaseStore, store).scan_page(Address(workflow, 0, match.key), b"", b"\xff", SAMPLE_ROWS)
         values = [item.value or b"" for item in items]
     keys = RUN_KEYS + len(values)
     return keys, keys * ROW_BYTES + len(match.head) + sum(map(len, values))

@@ -25,8 +25,9 @@ from quorate.app.core.records.rows import BUNDLE
 from quorate.app.core.records.runs import BACKLOG
 from quorate.app.core.records.slots import SlotId
 from quorate.app.model.clock import Clock
+from quorate.app.state.base_store import BaseStore
 from quorate.app.state.indexer import Indexer
-from quorate.app.state.store import TIMED, Address, Commit, Entry, Kind, StateStore, scan_page
+from quorate.app.state.store import TIMED, Address, Commit, Entry, Kind, StateStore
 from quorate.app.state.write_time import note_write
 from quorate.client.keys import prefix_end
 from quorate.errors import (
@@ -53,7 +54,7 @@ _log = logging.getLogger("quorate.app")
 class Storage:
     """The store and its settings, which all keys of a worker share."""
 
-    store: StateStore
+    store: BaseStore
     clock: Clock
     locate: Callable[[Address], Address]
     """Returns a stored address with its current slot, which a migration may have changed."""
@@ -269,9 +270,9 @@ class KeyState(BaseKeyState):
         return await self.scan("message", pair, prefix_end(pair), limit)
 
     async def scan_page(self, start: bytes, end: bytes, limit: int) -> tuple[list[Entry], bool]:
-        """Return committed items; see :func:`scan_page`."""
+        """Return committed items; see :meth:`BaseStore.scan_page`."""
         await self.load()
-        return await self.slot.storage.read(scan_page(self.slot.storage.store, self.address, start, end, limit))
+        return await self.slot.storage.read(self.slot.storage.store.scan_page(self.address, start, end, limit))
 
     # Writing
 

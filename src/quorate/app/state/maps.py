@@ -16,7 +16,7 @@ from quorate.app.model.definition import Definition
 from quorate.app.model.listing import Listing
 from quorate.app.model.state import StateMap
 from quorate.app.state.key import KeyState, MapReader
-from quorate.app.state.store import Entry, Kind, scan_back
+from quorate.app.state.store import Entry, Kind
 from quorate.app.values.hidden import conceal_error
 from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument, Rejected
@@ -168,7 +168,7 @@ class StoredMap[T](StateMap[T]):
             unsaved = self._unsaved()  # first, because a commit that ends during the scan leaves the queue
             if reverse:
                 storage = state.slot.storage
-                page = await storage.read(scan_back(storage.store, state.address, "item", start, end, size))
+                page = await storage.read(storage.store.scan_back(state.address, "item", start, end, size))
             else:
                 page = await state.scan("item", start, end, size)
             if reader.is_cleared or state.committed.incarnation > int(reader.generation.split(b"/")[1]):

@@ -8,7 +8,7 @@ the commits of a former owner.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Sequence
-from typing import Any, Final, Literal, Protocol, TypeAlias, runtime_checkable
+from typing import Final, Literal, Protocol, TypeAlias, runtime_checkable
 
 import msgspec
 
@@ -17,7 +17,7 @@ from quorate.app.core.records.slots import Slot, SlotId
 
 __all__ = [
     "TIMED", "Address", "BulkStore", "Commit", "Due", "Entry", "IndexRange", "IndexStore", "Kind", "Listed", "Match",
-    "Row", "StateStore", "scan_back", "scan_page",
+    "Row", "StateStore",
 ]  # fmt: skip
 
 PAGE_ENTRIES: Final = 256
@@ -97,33 +97,6 @@ class StateStore(Protocol):
         * ``of``: only the entries of this key, unless it is None.
         * ``after``: a row of the previous page. It may lack its value, and may have been deleted since.
         """
-
-
-async def scan_back(
-    store: StateStore, address: Address, kind: Kind, start: bytes, end: bytes, limit: int
-) -> list[Entry]:
-    """Return the last ``limit`` entries with ``start <= name < end`` of any store, in descending order."""
-    if (method := getattr(store, "scan_back", None)) is not None:
-        return list(await method(address, kind, start, end, limit))
-    entries: list[Entry] = []
-    while True:
-        page = await store.scan(address, kind, start, end, PAGE_ENTRIES)
-        entries = (page[::-1] + entries)[:limit]
-        if len(page) < PAGE_ENTRIES:
-            return entries
-        start = page[-1].name + b"\0"
-
-
-async def scan_page(store: Any, address: Address, start: bytes, end: bytes, limit: int) -> tuple[list[Entry], bool]:
-    """Return a few megabytes of the items in any store, and whether more may follow.
-
-    ``limit`` is a guess at how many items that is, for a store that cannot measure them before it sends them.
-    """
-    if hasattr(type(store), "_scan_page"):  # a user's wrapper that passes unknown names on has to see each scan
-        page: tuple[list[Entry], bool] = await store._scan_page(address, start, end, limit)
-        return page
-    entries = await store.scan(address, "item", start, end, limit)
-    return entries, len(entries) == limit
 
 
 class IndexRange(msgspec.Struct, frozen=True, array_like=True, gc=False):

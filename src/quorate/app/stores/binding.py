@@ -24,6 +24,7 @@ from quorate.api import op
 from quorate.app.common.entropy import random_id
 from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.slots import Declaration, SlotId
+from quorate.app.state.base_store import BaseStore, with_defaults
 from quorate.app.state.store import BulkStore, StateStore
 from quorate.app.stores.cluster import ClusterStore
 from quorate.app.stores.failover import FailoverGuard, current_revision
@@ -170,7 +171,7 @@ class StoreRecord(msgspec.Struct, frozen=True):
 class Binding(NamedTuple):
     """An open store, and the record under which a worker opened it."""
 
-    store: StateStore
+    store: BaseStore
     client: Client
     app: str
     record: StoreRecord
@@ -248,7 +249,7 @@ async def open_store(
             record = record or await _record_first(client, app, wanted)
             if record.identity != wanted.identity:
                 raise record.other_store(app, wanted.shown)
-            yield Binding(store, client, app, record)
+            yield Binding(with_defaults(store), client, app, record)
             return
         record = record or await _register_first(client, catalog)
         registration = await record.find_registration(catalog)
@@ -326,7 +327,7 @@ def _other_cluster(catalog: Catalog) -> ConfigError:
 def _describe(store: StateStore) -> StoreRecord:
     if isinstance(store, ClusterStore):
         return StoreRecord()
-    identity = getattr(store, "identity", "")
+    identity = with_defaults(store).identity
     return StoreRecord(identity=f"custom {identity}", shown=f"the custom store {identity or type(store).__name__}")
 
 

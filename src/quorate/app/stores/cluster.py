@@ -33,6 +33,7 @@ from quorate.app.common.batches import read_each
 from quorate.app.core._core import FULL_COMMITS, GROUP_BYTES_MAX, BaseClusterStore, encode_entry, entry_row
 from quorate.app.core.records.runs import BACKLOG, ERASURE, erasure_name
 from quorate.app.core.records.slots import Declaration, Slot, SlotId, claim_key
+from quorate.app.state.base_store import BaseStore
 from quorate.app.state.store import (
     MEASURED_PAGE_ENTRIES,
     TIMED,
@@ -105,7 +106,7 @@ type _Load = tuple[bytes, float, _RowFuture]
 
 
 @final
-class ClusterStore(BaseClusterStore):
+class ClusterStore(BaseClusterStore, BaseStore):
     """A :class:`StateStore` in the namespace of an app. Commits that arrive together share a transaction."""
 
     def __init__(self, client: Client) -> None:
@@ -203,8 +204,8 @@ class ClusterStore(BaseClusterStore):
         rows = await self._range(prefix + start, prefix + end, limit)
         return [_decode_entry(kind, row.key[len(prefix) :], row.value) for row in rows]
 
-    async def _scan_page(self, address: Address, start: bytes, end: bytes, limit: int) -> tuple[list[Entry], bool]:
-        """See :func:`scan_page`. Only Quorate's own nodes limit the bytes of an answer."""
+    async def scan_page(self, address: Address, start: bytes, end: bytes, limit: int) -> tuple[list[Entry], bool]:
+        """See :class:`BaseStore`. Only Quorate's own nodes limit the bytes of an answer."""
         core = self._client._core
         prefix = entry_row(address, "item", b"", core.prefix)
         limit, skip = MEASURED_PAGE_ENTRIES if self._client.capabilities.service == "quorate" else limit, len(prefix)

@@ -16,6 +16,7 @@ from typing import Any, Final, final
 from urllib.parse import quote, unquote
 
 from quorate.app.core.records.slots import Slot, SlotId, claim_key
+from quorate.app.state.base_store import BaseStore
 from quorate.app.state.store import (
     MEASURED_PAGE_ENTRIES,
     TIMED,
@@ -81,9 +82,10 @@ type _Columns = tuple[Any, ...]
 
 
 @final
-class PostgresStore:
+class PostgresStore(BaseStore):
     """The state of the app with this number in the catalog, for as long as it belongs to ``cluster``."""
 
+    keeps_tombstones = True
     entries_max = 10_000
     value_max = 8 << 20
 
@@ -215,8 +217,8 @@ class PostgresStore:
             results[number - 1].append(Entry(requests[number - 1][3], name, value, due))
         return results
 
-    async def _scan_page(self, address: Address, start: bytes, end: bytes, limit: int) -> tuple[list[Entry], bool]:
-        """See :func:`scan_page`."""
+    async def scan_page(self, address: Address, start: bytes, end: bytes, limit: int) -> tuple[list[Entry], bool]:
+        """See :class:`BaseStore`."""
         columns = zip((*_entry_prefix(address, "item"), start, end, MEASURED_PAGE_ENTRIES))
         rows = await self._select_keys([address], "scan", *columns, within=_LIMIT_TO_PAGE_BYTES)
         has_more = len(rows) == MEASURED_PAGE_ENTRIES or (bool(rows) and len(rows) < rows[0][2])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 import msgspec
 
@@ -14,19 +14,24 @@ from quorate.app.health.status import WorkCount
 from quorate.app.placement.table import Table
 from quorate.app.stores.binding import CLUSTER, VARIABLE, StoreRecord, store_of
 from quorate.app.stores.cluster import ClusterStore
-from quorate.app.tasks.counting.census import SearchableStore, take_census
+from quorate.app.tasks.counting.census import take_census
 from quorate.app.tasks.counting.figures import Census
 from quorate.app.tasks.programs import Programs, read_workflows_and_tasks
 from quorate.errors import Unreachable
 
-__all__ = ["MeasureOutboxAt", "count_without_workers", "open_for_reading"]
+if TYPE_CHECKING:
+    from quorate.app.stores.postgres.store import PostgresStore
+
+__all__ = ["BuiltInStore", "MeasureOutboxAt", "count_without_workers", "open_for_reading"]
 
 MeasureOutboxAt: TypeAlias = Callable[[str, str, str], Awaitable[Mapping[str, WorkCount]]]
 """The function of ``database/offline.py``, a folder that this one does not import."""
 
+type BuiltInStore = ClusterStore | PostgresStore
+
 
 @contextlib.asynccontextmanager
-async def open_for_reading(client: Client, app: str, url: str) -> AsyncIterator[SearchableStore]:
+async def open_for_reading(client: Client, app: str, url: str) -> AsyncIterator[BuiltInStore]:
     """Open the store that an app has recorded. ``url`` is used only if that is a database.
 
     ``client`` is in the app's namespace. Raises Unreachable if only a worker can read the store, and ConfigError for

@@ -109,7 +109,7 @@ class Retention(WorkKind):
         store, batch, errors = owned.state.storage.store, list[Due](), list[QuorateError]()
         spared: list[Due] = []
         await owned.state.take()
-        async for row in getattr(store, "due_erasures", store.due)(owned.slot_id, now):
+        async for row in store.due_erasures(owned.slot_id, now):
             if row.due > now:
                 next_due = min(next_due, row.due)
             elif row.kind == "reminder" and is_erasure(row.name):

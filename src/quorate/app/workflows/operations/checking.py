@@ -21,7 +21,7 @@ from quorate.app.model.clock import Clock
 from quorate.app.model.context import Runtime
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
-from quorate.app.state.store import Address, Entry, Kind, scan_page
+from quorate.app.state.store import Address, Entry, Kind
 from quorate.app.workflows.journal.reading import JournalReader
 from quorate.app.workflows.journal.records import Journal
 from quorate.app.workflows.replay.program import Program
@@ -38,10 +38,11 @@ _decode_record: Final = msgspec.msgpack.Decoder(RunRecord).decode
 
 
 class RunReader(Protocol):
-    """The methods of a :class:`StateStore` that a check uses."""
+    """The methods of a :class:`BaseStore` that a check uses."""
 
     def load(self, address: Address) -> Awaitable[tuple[int, bytes]]: ...
     async def scan(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]: ...
+    async def scan_page(self, address: Address, start: bytes, end: bytes, limit: int) -> tuple[list[Entry], bool]: ...
 
 
 class Verdict(NamedTuple):
@@ -76,7 +77,7 @@ async def _read_open_run(reader: RunReader, address: Address) -> Journal | None:
     head, record = await read_head(reader, address)
     if record is None or record.ended is not None:
         return None
-    scans = functools.partial(reader.scan, address), functools.partial(scan_page, reader, address)
+    scans = functools.partial(reader.scan, address), functools.partial(reader.scan_page, address)
     entries = await JournalReader(*scans, head, record).read()
     return Journal(address.component, address.key.decode(), record, entries)
 
