@@ -15,6 +15,7 @@ import msgspec
 
 from quorate.app.core.records.runs import RunRecord, Stage, Status
 from quorate.app.limits.records import check_group
+from quorate.app.stats.error_kinds import STATUS_CODE
 from quorate.app.values.hidden import MASK
 from quorate.app.workflows.journal.records import WorkflowStatus, enqueue_time, to_datetime
 from quorate.errors import InvalidArgument
@@ -39,11 +40,7 @@ _STEP: Final = r"""[^\s:]+(?: (?:b?'.*?'|b?".*?"|[^\s:]+)\.\w+)?"""
 _GAVE_UP: Final = re.compile(rf"^(?:{_STEP} {_FAILED_AFTER.pattern}:|the compensation {_STEP} raised) ")
 _ADVICE: Final = "; remove the cause, and resume the run"
 _PLACE: Final = re.compile(r"^(?P<step>\S+): (?:a place in )?(?P<where>a free worker|its worker|the limit .*)$")
-_VARYING: Final = re.compile(
-    r"(?P<code>\b(?:HTTP|[Ss]tatus|[Cc]ode|Errno|Error)[ :=]+\d{1,3}\b"
-    r"|\b\d{3} (?:Client|Server) Error|\berror '\d{3}\b)"  # as requests and httpx write a status
-    r"|(?P<word>[\w@.+-]*\w)"
-)
+_VARYING: Final = re.compile(rf"{STATUS_CODE}|(?P<word>[\w@.+-]*\w)")
 
 
 class RunRow(WorkflowStatus, frozen=True):
