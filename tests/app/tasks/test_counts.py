@@ -321,7 +321,7 @@ async def test_health_names_all_frequent_errors():
             await charge.start(order)
         await rig.settle()
         text = (await reasons_of(admin))["steps_failing"]
-        assert text.endswith("KeyError: 'order-23' (72%); charge: TimeoutError: no answer for order 24 (24%)")
+        assert text.endswith("KeyError: * (72%); charge: TimeoutError: no answer for order * (24%)")
 
 
 @pytest.mark.parametrize("behind", [-1, "5 min", None])

@@ -3,8 +3,8 @@
 import asyncio
 import collections
 
-from quorate.app.admin import operations
 from quorate.app.admin.removal import open_removal
+from quorate.app.placement.table import DRAINS
 from quorate.app.tasks.intake.relay import RELAY
 from quorate.errors import InvalidArgument, QuorateError
 from simulator.machines.app_database import COMMIT_FATES, LATE_SECONDS
@@ -95,7 +95,10 @@ class Faults:
 
         async def set_drained(undo):
             try:
-                await operations.drain(admin.client, admin.table, process.name, undo=undo)
+                if undo:
+                    await admin.client.delete(DRAINS + process.name)
+                elif process.name in admin.table.workers:  # also the last one, which the command would refuse
+                    await admin.client.put(DRAINS + process.name, b"1")
             except QuorateError:
                 if undo:
                     self._world.after(1.0, lambda: caller.spawn(set_drained(True)))

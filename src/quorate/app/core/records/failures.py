@@ -127,4 +127,4 @@ class RecentCalls(msgspec.Struct, omit_defaults=True):
     failed: int = 0
     error: str = ""
     errors: dict[str, int] = {}
-    """For steps and runs: an example of each kind of error, with the number of failures of that kind."""
+    """For steps and runs: a text for each kind of error, with the number of failures of that kind."""

@@ -118,6 +118,8 @@ class Engine:
         self._last_ticket = 0
         self.step_failures = {program: Failures() for program in programs}
         self.run_failures = {program: Failures() for program in programs}
+        self.run_starts = dict.fromkeys(programs, 0)
+        """How many runs of each workflow this worker has stored."""
         self.definitions: Final = host.definitions
         self.is_alive = host.is_alive
         self.worker_name = worker_name

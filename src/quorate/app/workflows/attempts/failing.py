@@ -10,8 +10,8 @@ from typing import Final, final
 
 from quorate.app.core.records.failures import RecentCalls
 from quorate.app.limits.starts import Starts
+from quorate.app.stats.error_kinds import kind_of_error, merge_errors
 from quorate.app.stats.problems import first_line
-from quorate.app.stats.traffic import kind_of_error
 
 __all__ = ["Failures"]
 
@@ -32,7 +32,7 @@ class Failures:
         self._failures = Starts()
         self._last_error = ""
         self._kinds: dict[str, tuple[str, Starts]] = {}
-        """For each kind of error, the last one and the failures."""
+        """For each kind of error, a text that is true of all of them, and the failures."""
         self._total_samples: deque[tuple[float, int]] = deque()
         """Samples of ``total`` from the last ``WINDOW_SECONDS``, as pairs of a time and a value."""
         self._total_before_window = 0
@@ -45,9 +45,9 @@ class Failures:
         kinds, kind = self._kinds, kind_of_error(self._last_error)
         if kind not in kinds and len(kinds) == KINDS_MAX:
             del kinds[min(kinds, key=lambda other: kinds[other][1].count(now, WINDOW_SECONDS))]
-        failures = kinds[kind][1] if kind in kinds else Starts()
+        text, failures = kinds.get(kind) or (self._last_error, Starts())
         failures.add(now, 1, shortest=WINDOW_SECONDS, longest=WINDOW_SECONDS)
-        kinds[kind] = self._last_error, failures
+        kinds[kind] = merge_errors(text, self._last_error), failures
 
     def recent(self, now: float) -> RecentCalls:
         """Return the counts of the last five minutes.

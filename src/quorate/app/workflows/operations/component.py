@@ -214,6 +214,7 @@ class Runs(Component[str]):
             token = await self._ask_limit(options) if is_due and program.limit is not None else ""
             start = events.Start(data, digest, shape, headers, options, parent, bool(permit), token)
             await driver.request(start, permit)
+            engine.run_starts[program] += 1
         except _REFUSALS as error:
             raise Refused(error) from None
         return True
