@@ -19,9 +19,9 @@ class Floor:
         self.folder = folder
         self.program = compile_c(Path(__file__).with_name("floor.c"), folder)
 
-    def run(self, window: int, count: int) -> dict[str, Any]:
-        """Commit ``count`` records with ``window`` of them outstanding, and return the figures."""
-        command = [str(part) for part in (self.program, window, count, RECORD_BYTES, self.folder)]
+    def run(self, window: int, count: int, size: int = RECORD_BYTES) -> dict[str, Any]:
+        """Commit ``count`` records of ``size`` bytes with ``window`` of them outstanding, and return the figures."""
+        command = [str(part) for part in (self.program, window, count, size, self.folder)]
         figures: dict[str, Any] = json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
         return figures
 

@@ -1,0 +1,1 @@
+"""Every everyday call of the client and its recipes, next to Redis."""
