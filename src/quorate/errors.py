@@ -16,7 +16,7 @@ This module imports nothing else of Quorate. The tree is part of the public inte
     ├ EmptyRing        (also LookupError)
     ├ CallFailed       the called component raised an error          ← StepFailed
     ├ WaitTimeout      the run of a workflow has waited in vain
-    ├ Canceled         the run of a workflow was canceled
+    ├ RunCanceled      the run of a workflow was canceled (also Canceled, which is only a BaseException)
     └ NodeFailed       the node in this process has stopped          ← StorageError, InvariantBroken
 """
 
@@ -55,6 +55,7 @@ __all__ = [
     "Rejected",
     "ReplicaStopped",
     "RequestTimeout",
+    "RunCanceled",
     "RunEnded",
     "SessionLost",
     "StepFailed",
@@ -269,8 +270,20 @@ class WaitTimeout(QuorateError):
     """The run of a workflow has waited for a signal or for another run until its timeout."""
 
 
-class Canceled(QuorateError):
-    """The run of a workflow was canceled. This is raised once in ``run``, and by ``result()`` if it ends the run."""
+class Canceled(BaseException):
+    """The run of a workflow was canceled.
+
+    This is raised once in ``run``, where it is also an ``asyncio.CancelledError``, and passes ``except Exception``.
+    Anywhere else it is a :class:`RunCanceled`, and so is the result of ``Canceled(text)``.
+    """
+
+    def __new__(cls, *arguments: object) -> Any:
+        """Choose the subclass, as ``OSError`` does."""
+        return super().__new__(RunCanceled if cls is Canceled else cls, *arguments)
+
+
+class RunCanceled(Canceled, QuorateError):
+    """``result()`` or ``execute()`` has no result, because that run was canceled. This is an ordinary exception."""
 
 
 class NoSuchRun(InvalidArgument):

@@ -6,6 +6,7 @@ import contextlib
 import anyio
 import pytest
 
+import quorate
 import quorate.app as q
 from app.support.apps.scripted_workflow_app import in_world
 from app.support.event_loop import in_event_loop
@@ -144,7 +145,7 @@ async def test_lock_stays_usable_for_the_clean_up(kind):
 async def test_cancel_of_the_former_release_keeps_its_meaning():
     async def script(self):
         errors = await asyncio.gather(self.do("a"), self.go.wait(), asyncio.sleep(5), return_exceptions=True)
-        return [type(error) is q.Canceled for error in errors]
+        return [type(error) is quorate.RunCanceled for error in errors]
 
     with ManualRun(script) as run:
         run.cancel(cancels_tasks=False)

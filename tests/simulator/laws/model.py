@@ -17,6 +17,7 @@ import sys
 import types
 
 import quorate.app as q
+from quorate import RunCanceled
 from simulator.stories import library
 from simulator.stories.program import MODULE
 
@@ -24,7 +25,7 @@ WAITS = ("sleep", "timer", "signal", "child")
 """The kinds of ``Operation`` that only wait. The other kinds are steps, calls and reads."""
 
 
-class Canceled(q.Canceled, asyncio.CancelledError):
+class Canceled(RunCanceled, asyncio.CancelledError):
     """The exception by which the model delivers a run's cancel to the program."""
 
 

@@ -203,7 +203,8 @@ class _History:
 
 
 def _path_of(error: BaseException) -> str:
-    return f"{type(error).__module__}.{type(error).__qualname__}"
+    cls = q.Canceled if isinstance(error, q.Canceled) else type(error)
+    return f"{cls.__module__}.{cls.__qualname__}"
 
 
 def _format_traceback(error: BaseException, raised: BaseException) -> str:

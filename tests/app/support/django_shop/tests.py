@@ -40,7 +40,7 @@ from quorate.app.stores.cluster import ClusterStore
 from quorate.app.tasks.processes import ProcessDied
 from quorate.cli.commands.app.run import run
 from quorate.cli.commands.app.workers import apply_options
-from quorate.errors import ConfigError, LimitExceeded, StepFailed
+from quorate.errors import ConfigError, LimitExceeded, RunCanceled, StepFailed
 from quorate.testing import run_app_sync
 
 from . import bare, extra, flows, tasks
@@ -576,7 +576,7 @@ class Children(TransactionTestCase):
             until(lambda: fresh(result).is_finished)
         self.assertIn("a was interrupted", self.names())
         self.assertEqual([error.exception_class for error in result.errors], [q.Canceled])
-        self.assertEqual(heard, [("FAILED", 1, q.Canceled)])
+        self.assertEqual(heard, [("FAILED", 1, RunCanceled)])
 
 
 class OwnApp(TransactionTestCase):

@@ -54,7 +54,7 @@ def cancel_awaits(tasks: Iterable[asyncio.Task[Any]], steps: Iterable[asyncio.Fu
         if modules[-1] in _WAITING_MODULES and type(future) is asyncio.Future and not future.done():
             futures[future] = None
     for future in futures:
-        future.set_exception(errors.Canceled(text))
+        future.set_exception(errors.RunCanceled(text))
 
 
 # Formats 3 and 4

@@ -12,7 +12,7 @@ import msgspec
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.runs import Error, JournalEntry, RunRecord, Stage, Status
 from quorate.app.values.exceptions import Exceptions, members_of
-from quorate.errors import CallFailed, Canceled, InvalidArgument, StepFailed, WaitTimeout
+from quorate.errors import CallFailed, Canceled, InvalidArgument, RunCanceled, StepFailed, WaitTimeout
 
 __all__ = [
     "CHILD",
@@ -149,7 +149,7 @@ def restore_error(error: Error, exceptions: Exceptions) -> Exception:
         step_failure._position = error.position
         return step_failure
     if error.kind != "declared":
-        return Canceled(error.message) if error.kind == "Canceled" else WaitTimeout(error.message)
+        return RunCanceled(error.message) if error.kind == "Canceled" else WaitTimeout(error.message)
     call_failure = CallFailed(error.message, type=error.type, text=error.text)
     call_failure._declared = error.declared
     return exceptions.restore(call_failure) or call_failure

@@ -28,7 +28,7 @@ __all__ = [
 
 
 @final
-class Canceled(errors.Canceled, asyncio.CancelledError):
+class Canceled(errors.RunCanceled, asyncio.CancelledError):
     """An error that the workflow's code catches as ``q.Canceled``, and that asyncio treats as ``CancelledError``."""
 
 
