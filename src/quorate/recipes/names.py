@@ -19,7 +19,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, final
 
-from quorate.client.backend import ClientSession, Events
+from quorate.client.backend import Backend, ClientSession, Events
+from quorate.client.capabilities import QUORATE
 from quorate.client.flow import Flow, Pause
 from quorate.client.keys import Key, name_of
 from quorate.client.outcomes import checked
@@ -29,7 +30,17 @@ from quorate.recipes.undo import undo
 from quorate.store import commands
 from quorate.store._store import decode_parts
 
-__all__ = ["THIS_SESSION", "Name", "Outcome", "new_token", "query_seconds", "take_back", "transact", "wait_for_events"]
+__all__ = [
+    "THIS_SESSION",
+    "Name",
+    "Outcome",
+    "has_reserve",
+    "new_token",
+    "query_seconds",
+    "take_back",
+    "transact",
+    "wait_for_events",
+]
 
 THIS_SESSION: Final = 1
 """Any session id in the head of a command; the client session writes its own there."""
@@ -44,6 +55,7 @@ _KINDS: Final = {
     "double_barrier": "a double barrier of {} parties",
     "queue": "a queue",
     "group": "a group",
+    "partitions": "a set of {} partitions",
     "replicated": "a replicated object",
 }
 
@@ -116,6 +128,12 @@ class Name:
         if row is not None:
             self._compare(row.value)
 
+    def stored_detail(self, timeout: float) -> Flow[str | None]:
+        """Return what the users of the name have agreed on, or None unless it is in use as this kind of recipe."""
+        row = yield from self.context.backend.get(self._definition_key, False, timeout)
+        kind, _, detail = (b"" if row is None else row.value).partition(b" ")
+        return detail.decode(errors="backslashreplace") if kind == self.definition.partition(b" ")[0] else None
+
     def _compare(self, definition: bytes) -> None:
         if definition != self.definition:
             raise Rejected(
@@ -146,9 +164,12 @@ def transact(
     then: list[bytes],
     timeout: float,
     client_session: ClientSession | None = None,
+    *,
+    reserve: bool = False,
 ) -> Flow[Outcome]:
-    """Run a transaction without a second branch."""
-    command = commands.transaction(when, then, session=0 if client_session is None else THIS_SESSION)
+    """Run a transaction without a second branch. With ``reserve`` it may use the reserve of a full store."""
+    reserve = reserve and (yield from has_reserve(context.backend, timeout))
+    command = commands.transaction(when, then, session=0 if client_session is None else THIS_SESSION, reserve=reserve)
     try:
         result = checked((yield from context.backend.write(command, timeout, client_session)))
     except SessionLost as lost:
@@ -159,6 +180,17 @@ def transact(
         raise
     parts = [part for _, part in decode_parts(result.body)] if result.succeeded else []
     return Outcome(result.succeeded, result.revision, parts)
+
+
+def has_reserve(backend: Backend, timeout: float) -> Flow[bool]:
+    """Return whether a transaction may ask for the reserve of a full store.
+
+    Before version 4, a store refuses that again and again, which holds up the session's other commands.
+    """
+    if backend.capabilities is not QUORATE:
+        return False
+    status = yield from backend.status(timeout)
+    return bool(status.get("store", {}).get("version", 1) >= 4)
 
 
 def take_back(

@@ -8,15 +8,17 @@ furthest below its exact share, which keeps the shares as even as possible.
 
 The caps come from Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded Loads", 2017. Their assignment
 is independent of history, so it moves more slots than necessary. This one starts from the previous map.
+
+Caps alone let a new node stay far below its share. :func:`even_owners` moves just enough further slots to avoid that.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-__all__ = ["NO_OWNER", "SlotMove", "caps", "plan_owners"]
+__all__ = ["NO_OWNER", "SlotMove", "caps", "even_owners", "plan_owners"]
 
 NO_OWNER = 0xFFFF
 """Marks a slot without an owner."""
@@ -62,25 +64,48 @@ def plan_owners(owners: Sequence[int], weights: Sequence[float]) -> list[int]:
     """
     if not weights:
         return [NO_OWNER] * len(owners)
-    slots = len(owners)
     held = [0] * len(weights)
-    cap = caps(slots, weights)
-    after = list(owners)
-    free = []
+    cap = caps(len(owners), weights)
+    after = [NO_OWNER] * len(owners)
     # A node above its cap keeps its first slots and gives up the last ones.
     for slot, owner in enumerate(owners):
         if owner != NO_OWNER and held[owner] < cap[owner]:
             held[owner] += 1
-        else:
-            after[slot] = NO_OWNER
-            free.append(slot)
-    counts = share_out(slots, weights, held, len(free))
-    start = 0
-    for node, count in enumerate(counts):
-        for slot in free[start : start + count]:
+            after[slot] = owner
+    return _assign_free_slots(after, weights, held)
+
+
+def even_owners(slots: int, nodes: int, wishes: Iterable[tuple[int, int]]) -> list[int]:
+    """Return the owner of each slot, such that the counts of the nodes differ by at most one.
+
+    ``wishes`` are pairs of a slot and a node that should keep it, the most important first. If they name each slot at
+    most once, no even map fulfills more of them.
+
+    >>> even_owners(4, 3, enumerate([0, 0, 1, 1])), plan_owners([0, 0, 1, 1], [1, 1, 1])
+    ([0, 0, 1, 2], [0, 0, 1, 1])
+    """
+    after = [NO_OWNER] * slots
+    if not nodes:
+        return after
+    share, spare = divmod(slots, nodes)
+    held = [0] * nodes
+    for slot, node in wishes:
+        if after[slot] == NO_OWNER and held[node] < share + (spare > 0):
+            spare -= held[node] == share
+            held[node] += 1
             after[slot] = node
+    return _assign_free_slots(after, [1] * nodes, held)
+
+
+def _assign_free_slots(owners: list[int], weights: Sequence[float], held: Sequence[int]) -> list[int]:
+    """Give each slot without an owner to a node, and return ``owners``. ``held`` counts the slots of each node."""
+    free = [slot for slot, owner in enumerate(owners) if owner == NO_OWNER]
+    start = 0
+    for node, count in enumerate(share_out(len(owners), weights, held, len(free))):
+        for slot in free[start : start + count]:
+            owners[slot] = node
         start += count
-    return after
+    return owners
 
 
 def share_out(slots: int, weights: Sequence[float], held: Sequence[int], free: int) -> list[int]:
