@@ -76,6 +76,7 @@ if TYPE_CHECKING:
     from quorate.recipes._sync.group import Group, GroupWatch, Membership
     from quorate.recipes._sync.lock import Lock
     from quorate.recipes._sync.multi_lock import MultiLock
+    from quorate.recipes._sync.partitions import Partition, Partitions
     from quorate.recipes._sync.queue import Item, Queue
     from quorate.recipes._sync.ring import LiveRing
     from quorate.recipes._sync.rwlock import RWLock, Takeable
@@ -84,6 +85,7 @@ if TYPE_CHECKING:
     from quorate.recipes.election import Leader
     from quorate.recipes.group_view import Change, GroupMember
     from quorate.recipes.inspection import Claim
+    from quorate.recipes.partitioning.table import PartitionOwner
     from quorate.replicated._sync.replica import Replica
     from quorate.replicated.machine import command
     from quorate.services._sync.registration import Registration
@@ -143,6 +145,9 @@ __all__ = [
     "NotLeader",
     "Observation",
     "Overloaded",
+    "Partition",
+    "PartitionOwner",
+    "Partitions",
     "Permits",
     "Queue",
     "QuorateError",
@@ -210,6 +215,9 @@ _LATER: Final = {
     "Member": "client.backend",
     "Node": "api.node",
     "Observation": "recipes._sync.election",
+    "Partition": "recipes._sync.partitions",
+    "PartitionOwner": "recipes.partitioning.table",
+    "Partitions": "recipes._sync.partitions",
     "Permits": "recipes._sync.semaphore",
     "RWLock": "recipes._sync.rwlock",
     "RaftConfig": "config",

@@ -21,6 +21,8 @@ from quorate.recipes.group import AsyncGroupWatch as GroupWatch
 from quorate.recipes.group import AsyncMembership as Membership
 from quorate.recipes.lock import AsyncLock as Lock
 from quorate.recipes.multi_lock import AsyncMultiLock as MultiLock
+from quorate.recipes.partitions import AsyncPartition as Partition
+from quorate.recipes.partitions import AsyncPartitions as Partitions
 from quorate.recipes.queue import AsyncItem as Item
 from quorate.recipes.queue import AsyncQueue as Queue
 from quorate.recipes.ring import AsyncLiveRing as LiveRing
@@ -52,6 +54,8 @@ __all__ = [
     "MultiLock",
     "Node",
     "Observation",
+    "Partition",
+    "Partitions",
     "Permits",
     "Queue",
     "RWLock",

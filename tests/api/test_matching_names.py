@@ -12,9 +12,9 @@ import quorate.aio
 
 NAMES = (
     "Barrier", "Client", "Counter", "DistributedLock", "DoubleBarrier", "Election", "Group", "GroupWatch", "Item",
-    "LiveMapping", "LiveRing", "Lock", "Membership", "MultiLock", "Node", "Observation", "Permits", "Queue", "RWLock",
-    "Registration", "Semaphore", "Services", "Session", "StickyLock", "Takeable", "Term", "Transaction", "Updates",
-    "Watch",
+    "LiveMapping", "LiveRing", "Lock", "Membership", "MultiLock", "Node", "Observation", "Partition", "Partitions",
+    "Permits", "Queue", "RWLock", "Registration", "Semaphore", "Services", "Session", "StickyLock", "Takeable", "Term",
+    "Transaction", "Updates", "Watch",
 )  # fmt: skip
 
 

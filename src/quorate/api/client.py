@@ -36,6 +36,7 @@ if TYPE_CHECKING:  # each is imported by the method that makes it: few programs 
     from quorate.recipes._sync.group import Group
     from quorate.recipes._sync.lock import Lock
     from quorate.recipes._sync.multi_lock import MultiLock
+    from quorate.recipes._sync.partitions import Partition, Partitions
     from quorate.recipes._sync.queue import Queue
     from quorate.recipes._sync.ring import LiveRing
     from quorate.recipes._sync.rwlock import RWLock
@@ -526,6 +527,39 @@ class Client:
             from quorate.recipes._sync.group import Group
 
         return Group(self._core, self._runner, name)
+
+    def partitions(
+        self,
+        name: Key,
+        count: int,
+        function: Callable[[Partition], Any] | None = None,
+        *,
+        member: str | None = None,
+        data: Value = b"",
+        lease: float = 10.0,
+        stop_seconds: float = 10.0,
+        wait_for_restart: float = 0.0,
+        timeout: float | None = None,
+    ) -> Partitions:
+        """Share ``count`` partitions evenly with the other processes that pass this name: see :class:`Partitions`.
+
+        - ``function(partition)``: runs as a thread for each :class:`Partition` that this process owns, and has to
+          return when that is ``stopping``. Without a function, this process only looks up owners.
+        - ``member``: the name of this process, unique by default. Others see it with ``data``.
+        - ``lease``: seconds without a sign of life after which others get this member's partitions.
+        - ``stop_seconds``: how long a planned move waits for the function to return.
+        - ``wait_for_restart``: seconds for which this member's partitions stay unowned after it has gone.
+
+        Raises Rejected if the name has another count, or if another process keeps the member's name for two leases, or
+        for ``timeout``.
+        """
+        with lazy_import():
+            from quorate.recipes._sync.partitions import Partitions
+
+        return Partitions.open(
+            self._core, self._runner, name, count, function, member=member, data=data, lease=lease,
+            stop_seconds=stop_seconds, wait_for_restart=wait_for_restart, timeout=timeout,
+        )  # fmt: skip
 
     def queue(self, name: Key, *, lease: float = 10.0) -> Queue:
         """Return a queue of items to work on: see :class:`Queue`.
