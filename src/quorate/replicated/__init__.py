@@ -8,7 +8,6 @@ nodes know nothing of objects, and run no code of users. Read the files in this 
     typed.py       the same for a class with commands; it needs msgspec
     classes.py     chooses between these two
     codec.py       the encoding of fields and arguments
-    comparison.py  finds what decoding has changed, and how two replicas differ; `_exact.pyx` is its quick part
     mistakes.py    what the definition of a class shows, such as a field without an annotation
     class_attributes.py  refuses commands that keep data in a class
     usage.py       whether commands use an attribute that is not a field; `bytecode.py` reads their code
@@ -24,5 +23,6 @@ nodes know nothing of objects, and run no code of users. Read the files in this 
     hosts.py       what differs between threads and asyncio
     _gate.pyx      keeps reads and commands apart
 
-Importing this package loads none of them.
+Importing this package loads none of them. `values/comparison.py` finds what decoding has changed, and how two replicas
+differ.
 """

@@ -16,8 +16,8 @@ from typing import Any, Final, final
 from quorate.errors import InvalidArgument
 from quorate.replicated.bytecode import package_of
 from quorate.replicated.codec import SCALARS, fields_of, is_record
-from quorate.replicated.comparison import attributes_of
 from quorate.replicated.usage import Usage
+from quorate.values.comparison import attributes_of
 
 __all__ = ["ClassAttributes", "class_attributes_of"]
 

@@ -15,15 +15,15 @@ from typing import Any, Final, final
 import xxhash
 
 from quorate.errors import InvalidArgument
-from quorate.replicated._exact import is_exact
 from quorate.replicated.class_attributes import ClassAttributes
 from quorate.replicated.codec import CODEC_ERRORS, SCALARS, classes_in, decoder_of, encode, fields_of
-from quorate.replicated.comparison import Kind, attributes_of, differences, differing_fields
 from quorate.replicated.machine import NEEDS_MSGSPEC, Failure, Machine, Verdict, commands_of, failure_of, without_guard
 from quorate.replicated.mistakes import mistakes_in, refuse_pop_from_set
 from quorate.replicated.records import FieldNames
 from quorate.replicated.unknown import Survey, UnknownValues, field_names, split
 from quorate.replicated.usage import Usage
+from quorate.values._exact import is_exact
+from quorate.values.comparison import Kind, attributes_of, differences, differing_fields
 
 try:
     import msgspec

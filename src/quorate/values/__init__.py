@@ -1,1 +1,1 @@
-"""What settings and apps both need to know about a program's types: annotations, pydantic models, and fidelity."""
+"""What settings, replicated objects and apps need to know about a program's types, and about what decoding changes."""

@@ -36,12 +36,13 @@ import msgspec
 from quorate.values import models
 
 __all__ = [
-    "NO_DEFAULT", "Field", "ambiguities", "cached_by_annotation", "class_of", "fields_of", "is_record", "members",
-    "name_of", "parts", "sends_other_keys",
+    "NO_DEFAULT", "SCALARS", "Field", "ambiguities", "cached_by_annotation", "class_of", "fields_of", "is_record",
+    "item_kinds", "members", "name_of", "parts", "sends_other_keys",
 ]  # fmt: skip
 
 
 NO_DEFAULT: Final[Any] = object()
+SCALARS: Final[frozenset[type]] = frozenset({str, int, float, bool, bytes, types.NoneType})
 CACHED_ANNOTATIONS_MAX: Final = 1024
 _WRAPPERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")
 """Qualifiers that wrap a type without changing it, as in ``Required[int]``."""
@@ -107,6 +108,19 @@ def members(annotation: Any) -> list[Any]:
     if type(origin).__name__ == "TypeAliasType":
         return members(_substitute(origin.__value__, origin.__type_params__, get_args(annotation)))
     return [types.NoneType if annotation is None else annotation]
+
+
+def item_kinds(kinds: list[Any], position: int) -> list[Any]:
+    """Return the types that the container types in ``kinds`` declare for their item at ``position``.
+
+    For a dict, position 0 stands for the keys, and position 1 for the values.
+    """
+    items = []
+    for kind in kinds:
+        arguments = [argument for argument in get_args(kind) if argument is not ...]
+        if arguments and class_of(kind) is not Literal and not is_record(class_of(kind)):
+            items += members(arguments[min(position, len(arguments) - 1)])
+    return items
 
 
 def _substitute(annotation: Any, parameters: Sequence[Any], arguments: Sequence[Any]) -> Any:

@@ -49,7 +49,7 @@ def effect_of_snapshots(cls: Callable[[], Any], commands: list[bytes]) -> str:
 
     Simulated nodes share a process, and rarely load a snapshot. So their sets would mostly have the same order.
     """
-    from quorate.replicated.comparison import differing_fields, is_equal  # they need msgspec
+    from quorate.values.comparison import differing_fields, has_same_data  # they need msgspec
 
     steady, loading = SimulatedObject(cls), SimulatedObject(cls)
     advice = "after a snapshot was loaded; look for a command that depends on the order of a set, as pop() does"
@@ -58,7 +58,7 @@ def effect_of_snapshots(cls: Callable[[], Any], commands: list[bytes]) -> str:
             with contextlib.suppress(Exception):  # no replica would store a snapshot of this state
                 loading.restore(loading.snapshot())
         one, other = steady.apply(index, command), loading.apply(index, command)
-        if one != other and not is_equal(one, other):
+        if one != other and not has_same_data(one, other):
             return f"command {index} returns {other!r} instead of {one!r} {advice}"
     fields = differing_fields(steady.machine.state, loading.machine.state)
     return f"the state differs in {', '.join(fields)} {advice}" if fields else ""
