@@ -46,6 +46,8 @@ class RigProcess(Protocol):
     @property
     def label(self) -> str: ...
     @property
+    def clock_rate(self) -> float: ...
+    @property
     def runs(self) -> bool: ...
     def lane_says(self, lane: RigSession, what: str) -> None: ...
 
@@ -131,7 +133,7 @@ class RigSession:
 
     def renew(self) -> None:
         """Acknowledge a renewal that was sent now."""
-        self.deadline = min(self.rig.now + self.ttl * (1 - MARGIN), self.most)
+        self.deadline = min(self.rig.now + self.ttl * (1 - MARGIN) / self.client.clock_rate, self.most)
         if self.rig.now < self.most:
             self.expires = min(self.rig.now, self.most) + self.ttl
 

@@ -22,14 +22,17 @@ rig.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
+import math
 import sys
 import time as _time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import Any, Final, final
 
+from quorate.backends.reply import Reply
 from quorate.client.flow import Flow, Pause, Step, seconds
 from quorate.errors import ConnectionLost, QuorateError
 from quorate.recipes.release_queue import ReleaseQueue
@@ -60,7 +63,7 @@ class FlowTask[T]:
         self.flow: Final = flow
         self.name: Final = name
         self.step: Step | None = None
-        self.until = 0.0  # the end of a pause
+        self.until = FOREVER  # the end of a pause, or the timeout of a reply, by the clock of the rig
         self.done = False
         self.cancelled = False
         self.steps = 0
@@ -82,9 +85,9 @@ class FlowTask[T]:
         """Whether the flow can continue."""
         if self.done or self.client.dead or self.client.stopped:
             return False
-        if isinstance(self.step, Pause):
-            return self.client.rig.now >= self.until
-        return self.step is not None and self.step.done
+        if self.client.rig.now >= self.until:
+            return True
+        return self.step is not None and not isinstance(self.step, Pause) and self.step.done
 
     def resume(self) -> None:
         """Let the flow continue."""
@@ -94,7 +97,8 @@ class FlowTask[T]:
             self._continue(lambda: self.flow.send(None))
             return
         try:
-            answer = step.wait(0.0)
+            with self.client.running():
+                answer = step.wait(0.0)
         except QuorateError as error:
             raised = error  # the name of an exception does not outlive its block
             self._continue(lambda: self.flow.throw(raised))
@@ -111,7 +115,8 @@ class FlowTask[T]:
         """Run the flow to its next wait or to its end."""
         self.steps += 1
         try:
-            self.step = advance()
+            with self.client.running():
+                self.step = advance()
         except StopIteration as end:
             self.done, self._value = True, end.value
         except BaseException as error:
@@ -119,8 +124,11 @@ class FlowTask[T]:
             if not isinstance(error, (QuorateError, Cancelled, KeyboardInterrupt)):
                 self.client.rig.errors.append(error)
         else:
+            self.until = FOREVER
             if isinstance(self.step, Pause):
-                self.until = self.client.rig.now + self.step.seconds
+                self.until = self.client.rig.now + self.step.seconds / self.client.clock_rate
+            elif isinstance(self.step, Reply):
+                self.until = self.client.rig_time(self.step.until)
 
     def __repr__(self) -> str:
         return f"<FlowTask {self.name}, {'done' if self.done else f'waits for {self.step!r}'}>"
@@ -130,11 +138,12 @@ class FlowTask[T]:
 class FlowClient:
     """A client on the rig. Its methods are what can happen to its process."""
 
-    def __init__(self, rig: FlowRig, label: str, prefix: bytes, timeout: float) -> None:
+    def __init__(self, rig: FlowRig, label: str, prefix: bytes, timeout: float, clock_rate: float) -> None:
         self.rig: Final = rig
         self.label: Final = label
         self.prefix: Final = prefix
         self.timeout: Final = timeout
+        self.clock_rate: Final = clock_rate
         self.releases: Final = ReleaseQueue(timeout)
         self.spare_sessions: Final[dict[tuple[float, bool], Any]] = {}
         self.departures: Final[dict[bytes, tuple[list[bytes], list[bytes]]]] = {}
@@ -160,6 +169,19 @@ class FlowClient:
         """Start a flow in this process: see :meth:`FlowRig.spawn`."""
         return self.rig.spawn(flow, self, name)
 
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Let the code in a ``with`` block read the clock of this process."""
+        former, self.rig.clock_rate = self.rig.clock_rate, self.clock_rate
+        try:
+            yield
+        finally:
+            self.rig.clock_rate = former
+
+    def rig_time(self, own_time: float) -> float:
+        """Return the time of the rig at which the clock of this process has reached a time."""
+        return own_time if self.clock_rate == 1 else math.nextafter(own_time / self.clock_rate, math.inf)
+
     @property
     def runs(self) -> bool:
         """Whether the process runs. It may be cut off."""
@@ -169,7 +191,8 @@ class FlowClient:
         """Call the listeners of a session with a new state."""
         for session, callback in list(self.listeners):
             if session is lane:
-                callback(what)
+                with self.running():
+                    callback(what)
 
     def crash(self, *, seen: bool = False, in_flight: bool = True) -> None:
         """Kill the process.
@@ -221,7 +244,7 @@ class _Clock:
         self._rig = rig
 
     def monotonic(self) -> float:
-        return self._rig.now
+        return self._rig.now * self._rig.clock_rate
 
     def time(self) -> float:
         return self._rig.now + 1e9
@@ -248,6 +271,7 @@ class FlowRig:
         self.store: Final = Store()
         self.index = 0
         self.now = 1000.0
+        self.clock_rate = 1.0  # of the process whose code runs
         self.clients: list[FlowClient] = []
         self.tasks: list[FlowTask[Any]] = []
         self.errors: list[BaseException] = []  # of flows, other than QuorateError; raised at the end
@@ -255,9 +279,11 @@ class FlowRig:
         self._numbers = itertools.count(1)
         self._clocks: list[tuple[Any, Any]] = []
 
-    def client(self, label: str = "", *, prefix: bytes = b"", timeout: float = 5.0) -> FlowClient:
-        """Add a client, which is a process of its own."""
-        client = FlowClient(self, label or f"client-{len(self.clients)}", prefix, timeout)
+    def client(
+        self, label: str = "", *, prefix: bytes = b"", timeout: float = 5.0, clock_rate: float = 1.0
+    ) -> FlowClient:
+        """Add a client, which is a process of its own. With a ``clock_rate`` below 1, its monotonic clock is slow."""
+        client = FlowClient(self, label or f"client-{len(self.clients)}", prefix, timeout, clock_rate)
         self.clients.append(client)
         return client
 
@@ -330,7 +356,7 @@ class FlowRig:
             for session in client.lanes:
                 actions += self._session_actions(session)
             if client.runs:
-                due = [timer for timer in client.timers if timer.at <= self.now]
+                due = [timer for timer in client.timers if client.rig_time(timer.at) <= self.now]
                 actions += [
                     (f"{client.label}: a timer fires", functools.partial(self._fire, client, timer)) for timer in due
                 ]
@@ -373,7 +399,8 @@ class FlowRig:
         client.timers.remove(timer)
         call, timer.call = timer.call, None
         if call is not None:
-            call()
+            with client.running():
+                call()
 
     # Time
 
@@ -386,13 +413,10 @@ class FlowRig:
                     times += (session.expires, session.deadline)
                 times += [command.until for command in (*session.line, *session.applied) if not command.told]
             if client.runs:
-                times += [timer.at for timer in client.timers if timer.call is not None]
+                times += [client.rig_time(timer.at) for timer in client.timers if timer.call is not None]
         for task in self.tasks:
             if not task.done and task.client.runs:
-                if isinstance(task.step, Pause):
-                    times.append(task.until)
-                elif isinstance(task.step, Parked):
-                    times.append(task.step.until)
+                times.append(task.step.until if isinstance(task.step, Parked) else task.until)
         return min((time for time in times if self.now < time < FOREVER), default=None)
 
     def _is_renewed(self, session: RigSession) -> bool:
@@ -426,7 +450,7 @@ class FlowRig:
     def __enter__(self) -> FlowRig:
         clock = _Clock(self)
         for name, module in list(sys.modules.items()):
-            has_flows = name == "quorate.client.flow" or name.startswith("quorate.recipes")
+            has_flows = name in ("quorate.client.flow", "quorate.backends.reply") or name.startswith("quorate.recipes")
             if has_flows and getattr(module, "time", None) is _time:
                 self._clocks.append((module, _time))
                 module.time = clock  # type: ignore[attr-defined]
