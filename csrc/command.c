@@ -10,10 +10,10 @@ typedef struct reader {
 } reader;
 
 static const uint8_t *take(reader *input, size_t length) {
-    static const uint8_t nothing[NONCE_BYTES];
+    static const uint8_t nothing[STAMP_BYTES];
     if (QUORATE_UNLIKELY(input->wrong || input->left < length)) {
         if (!input->wrong) input->wrong = "the command ends too early";
-        return nothing; /* only for fixed lengths, all of which are at most NONCE_BYTES */
+        return nothing; /* only for fixed lengths, all of which are at most STAMP_BYTES */
     }
     const uint8_t *from = input->at;
     input->at += length;
@@ -232,6 +232,41 @@ static void take_limits(reader *input, command *out) {
     out->body.length = (uint32_t)(input->at - out->body.bytes);
 }
 
+static void take_bucket(reader *input, const command *request, bucket_part *out) {
+    out->holder = take_u64(input);
+    out->sequence = take_u64(input);
+    out->kept = take_u64(input);
+    out->spent = take_u64(input);
+    out->spent_ago_us = take_u64(input);
+    out->wanted = take_u64(input);
+    out->hold_ms = take_u32(input);
+    out->resets = take_u8(input);
+    out->key = take_bytes(input, take_u16(input), 0, KEY_BYTES_MAX - 1 - request->key.length,
+                          "the key of a bucket has at most 4096 bytes");
+    out->costs = take_bytes(input, (uint32_t)take_u16(input) * 8, 0, TAKE_COSTS_MAX * 8, "a part has at most 256 costs");
+    if (!input->wrong && out->resets > 1) input->wrong = "a part of a take with flags that it cannot have";
+}
+
+static void take_buckets(reader *input, command *out) {
+    out->stamp.bytes = take(input, STAMP_BYTES);
+    out->stamp.length = STAMP_BYTES;
+    out->burst = take_u64(input);
+    out->refill = take_u64(input);
+    out->period_us = take_u64(input);
+    out->key = take_bytes(input, take_u16(input), 1, KEY_BYTES_MAX - 1, "the key of a limiter has 1 to 4095 bytes");
+    uint32_t count = take_u16(input);
+    out->body.bytes = input->at;
+    if (input->wrong) return;
+    if (!out->burst || out->burst > TOKENS_MAX) input->wrong = "a bucket holds 1 to 10^12 tokens";
+    else if (!out->refill || !out->period_us) input->wrong = "a bucket has a refill and a period above 0";
+    else if (!count || count > TAKE_PARTS_MAX) input->wrong = "a take has 1 to 512 parts";
+    for (uint32_t i = 0; i < count && !input->wrong; i++) {
+        bucket_part part;
+        take_bucket(input, out, &part);
+    }
+    out->body.length = (uint32_t)(input->at - out->body.bytes);
+}
+
 static void take_body(reader *input, command *out) {
     switch (out->operation) {
     case OPERATION_PUT:
@@ -302,6 +337,7 @@ static void take_body(reader *input, command *out) {
         out->body = take_bytes(input, (uint32_t)take_u16(input) * COHORT_BYTES, COHORT_BYTES,
                                EXPIRY_COHORTS_MAX * COHORT_BYTES, "1 to 1024 cohorts of keys expire at once");
         break;
+    case OPERATION_TAKE: take_buckets(input, out); break;
     default: input->wrong = "an unknown operation";
     }
 }
@@ -399,6 +435,14 @@ int command_part_next(const command *transaction, uint32_t *position, command_pa
     reader input = {transaction->body.bytes + *position, transaction->body.length - *position, NULL};
     take_part(&input, transaction, out);
     *position = transaction->body.length - (uint32_t)input.left;
+    return input.wrong == NULL;
+}
+
+int command_bucket_next(const command *request, uint32_t *position, bucket_part *out) {
+    if (*position >= request->body.length) return 0;
+    reader input = {request->body.bytes + *position, request->body.length - *position, NULL};
+    take_bucket(&input, request, out);
+    *position = request->body.length - (uint32_t)input.left;
     return input.wrong == NULL;
 }
 

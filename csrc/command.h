@@ -39,13 +39,13 @@ enum { COMMAND_VERSION = 1, COMMAND_HEAD = 24, NONCE_BYTES = 16 };
  *    5: keys may have a time to live
  *    6: an increment may give a new key a time to live, and keep that of an existing key
  *    7: every increment keeps the time to live of its key, or gives it one; conditions may compare numbers, and
- *       by <= and >=; revisions may be ahead of the log's indexes
+ *       by <= and >=; revisions may be ahead of the log's indexes; tokens may be taken from buckets
  *
  * A cluster moves up to STORE_VERSION_AUTOMATIC by itself, and further only when a command needs it. A new cluster
  * begins with STORE_VERSION_FOUNDING. Every release that may be a member supports STORE_VERSION_COMMON. */
 enum {
     STORE_VERSION = 7, STORE_VERSION_AUTOMATIC = 4, STORE_VERSION_TTL = 5, STORE_VERSION_KEPT_TTL = 6,
-    STORE_VERSION_COUNTERS = 7, STORE_VERSION_FOUNDING = 7, STORE_VERSION_COMMON = 6
+    STORE_VERSION_COUNTERS = 7, STORE_VERSION_FOUNDING = 7, STORE_VERSION_BUCKETS = 7, STORE_VERSION_COMMON = 6
 };
 
 /* Revisions stay below this, up to which every JSON parser is exact. */
@@ -55,6 +55,12 @@ enum {
 #define KEY_TTL_MAX_MS UINT64_C(1000000000000)
 /* A cohort is the keys to which one entry gave the same time to live: u64 revision, u64 ttl_ms. */
 enum { COHORT_BYTES = 16, EXPIRY_COHORTS_MAX = 1024 };
+
+/* A take begins with its stamp, which the leader fills in (store/stamps.pxi). Fractions of tokens are millionths. The
+ * bounds keep every sum of a bucket within 64 bits. */
+enum { STAMP_BYTES = 32, TAKE_PARTS_MAX = 512, TAKE_COSTS_MAX = 256 };
+#define MILLIONTHS UINT64_C(1000000)
+#define TOKENS_MAX UINT64_C(1000000000000)
 
 /* Milliseconds since 1970 at the end of the year 9999, the last that Python's datetime can show. */
 #define COMMAND_TIME_MAX UINT64_C(253402300799999)
@@ -78,7 +84,8 @@ enum command_operation {
     OPERATION_SET_VERSION = 15,     /* u8 version; from 2 on also 16 bytes origin, or nothing */
     OPERATION_COMPACT_HISTORY = 16, /* u64 revision: watches cannot start before it any more */
     OPERATION_EXPIRE_KEYS = 17,     /* u16 count, then the cohorts; from store version 5 on */
-    OPERATION_LAST = 17,
+    OPERATION_TAKE = 18,            /* stamp, u64 burst, refill, period_us, key, u16 count, the parts; from version 7 on */
+    OPERATION_LAST = 18,
     /* Only inside a transaction. */
     OPERATION_GET = 32,   /* key */
     OPERATION_RANGE = 33, /* u32 limit, start, end */
@@ -133,10 +140,11 @@ typedef struct command {
     uint16_t flags, compares, thens, elses, limits;
     uint32_t window, limit, ttl_ms, capacity, units;
     uint64_t session, number, fence_token, token, revision, acquisition, target, now_ms, key_ttl_ms;
+    uint64_t burst, refill, period_us; /* a bucket gains `refill` millionths of a token in each period */
     int64_t by;
     /* `label` is also the reason of a forced release, and `nonce` the origin of a cluster. */
-    view fence_name, key, end, value, name, label, nonce;
-    view body; /* the parts of a transaction, the limits, or the cohorts */
+    view fence_name, key, end, value, name, label, nonce, stamp;
+    view body; /* the parts of a transaction or a take, the limits, or the cohorts */
 } command;
 
 /* One part of a transaction. */
@@ -147,6 +155,15 @@ typedef struct command_part {
     int64_t by;
     view key, end, value;
 } command_part;
+
+/* What a take does to one bucket: u64 holder, sequence, kept, spent, spent_ago_us, wanted, u32 hold_ms, u8 resets, a key
+ * that may be empty, u16 count, and a u64 for each cost. store/buckets.pxi explains them. */
+typedef struct bucket_part {
+    uint64_t holder, sequence, kept, spent, spent_ago_us, wanted;
+    uint32_t hold_ms;
+    uint8_t resets;
+    view key, costs;
+} bucket_part;
 
 /* Decode a command of a version up to `known`. Returns NULL if it is valid, else a constant string that says what is
  * wrong. Sets `*newer` if the version is above `known`; nothing else can be said about such a command. */
@@ -172,6 +189,13 @@ static inline uint8_t command_ttl_version(const uint8_t *bytes, size_t length) {
 static inline int command_has_numbers(const uint8_t *bytes, size_t length) {
     return length >= COMMAND_HEAD && (load_le16(bytes + 2) & COMMAND_NUMBERS);
 }
+
+static inline int command_is_take(const uint8_t *bytes, size_t length) {
+    return length >= COMMAND_HEAD && bytes[1] == OPERATION_TAKE;
+}
+
+/* Decode the next part of a decoded take. `*position` starts at 0. Returns 1 if `out` was filled in, and 0 at the end. */
+int command_bucket_next(const command *request, uint32_t *position, bucket_part *out);
 
 /* Decode the next comparison, or the next operation (thens, then elses), of a decoded transaction. `*position` starts
  * at 0 for either. Returns 1 if `out` was filled in, and 0 behind the last operation. Call command_compare_next at most

@@ -54,6 +54,7 @@ int rights_of_command(rights_check *check, const command *request) {
     case OPERATION_PUT:
     case OPERATION_COMPARE_AND_SET:
     case OPERATION_INCREMENT:
+    case OPERATION_TAKE: /* the keys of its buckets begin with its own, and rights are given to prefixes */
         right = may_use(check, 1, request->key);
         return right || request->session ? right : RIGHT_WRITER;
     case OPERATION_DELETE_RANGE: return may_use_range(check, 1, request->key, request->end);

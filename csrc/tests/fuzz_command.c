@@ -45,6 +45,18 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {
         }
         if (parts != (uint32_t)decoded.thens + decoded.elses || at != decoded.body.length) abort();
     }
+    if (command_is_take(data, size)) {
+        bucket_part bucket;
+        if (decoded.stamp.bytes != data + COMMAND_HEAD || !decoded.refill || !decoded.period_us) abort();
+        inside(decoded.stamp, data, size);
+        while (command_bucket_next(&decoded, &at, &bucket)) {
+            inside(bucket.key, data, size);
+            inside(bucket.costs, data, size);
+            if (decoded.key.length + 1 + bucket.key.length > KEY_BYTES_MAX) abort();
+            parts++;
+        }
+        if (!parts || parts > TAKE_PARTS_MAX || at != decoded.body.length) abort();
+    }
     if (decoded.operation != OPERATION_SESSION_OPEN && decoded.operation != OPERATION_SESSION_END) {
         uint8_t *copy = malloc(size);
         if (!copy) return 0;

@@ -123,6 +123,8 @@ cdef extern from "tree.h" nogil:
 
 cdef extern from "command.h" nogil:
     const uint64_t KEY_TTL_MAX_MS
+    const uint64_t MILLIONTHS
+    const uint64_t TOKENS_MAX
     enum:
         COMMAND_VERSION
         STORE_VERSION
@@ -132,6 +134,10 @@ cdef extern from "command.h" nogil:
         STORE_VERSION_KEPT_TTL
         STORE_VERSION_COUNTERS
         STORE_VERSION_FOUNDING
+        STORE_VERSION_BUCKETS
+        STAMP_BYTES
+        TAKE_PARTS_MAX
+        TAKE_COSTS_MAX
         COHORT_BYTES
         EXPIRY_COHORTS_MAX
         COMMAND_HEAD
@@ -153,6 +159,7 @@ cdef extern from "command.h" nogil:
         OPERATION_SET_VERSION
         OPERATION_COMPACT_HISTORY
         OPERATION_EXPIRE_KEYS
+        OPERATION_TAKE
         OPERATION_GET
         OPERATION_RANGE
         OPERATION_REFUSED
@@ -214,6 +221,9 @@ cdef extern from "command.h" nogil:
         uint64_t target
         uint64_t now_ms
         uint64_t key_ttl_ms
+        uint64_t burst
+        uint64_t refill
+        uint64_t period_us
         int64_t by
         view fence_name
         view key
@@ -222,6 +232,7 @@ cdef extern from "command.h" nogil:
         view name
         view label
         view nonce
+        view stamp
         view body
     ctypedef struct command_part:
         uint8_t operation
@@ -235,10 +246,23 @@ cdef extern from "command.h" nogil:
         view key
         view end
         view value
+    ctypedef struct bucket_part:
+        uint64_t holder
+        uint64_t sequence
+        uint64_t kept
+        uint64_t spent
+        uint64_t spent_ago_us
+        uint64_t wanted
+        uint32_t hold_ms
+        uint8_t resets
+        view key
+        view costs
     const char *command_decode(const void *bytes, size_t length, uint8_t known, command *out, int *newer)
     const char *command_admit(const void *bytes, size_t length, command *out)
     int command_compare_next(const command *transaction, uint32_t *at, command_part *out)
     int command_part_next(const command *transaction, uint32_t *at, command_part *out)
+    int command_bucket_next(const command *request, uint32_t *at, bucket_part *out)
+    bint command_is_take(const uint8_t *bytes, size_t length)
     uint32_t command_parts(const uint8_t *bytes, size_t length)
     uint8_t command_ttl_version(const uint8_t *bytes, size_t length)
     bint command_has_ttl(const uint8_t *bytes, size_t length)

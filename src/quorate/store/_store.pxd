@@ -668,6 +668,13 @@ cdef int read_expiries(
     int64_t now_ms, sink *out
 ) noexcept nogil
 
+# stamps.pxi: the leader's time in a take.
+
+# Fills in the stamp of an encoded take. `leadership` is not 0, and names the clock of `now_us`.
+cdef void stamp_take(
+    const StoreState *store, const vector[Checkpoint] *ages, uint64_t leadership, uint64_t now_us, uint8_t *take, size_t length
+) noexcept nogil
+
 # key_deadlines.pxi: when keys expire, by the leader's clock. Not replicated either.
 
 ctypedef pair[int64_t, Cohort] KeyTimer  # the time is negated, so that the earliest is on top of a heap

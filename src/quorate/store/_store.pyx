@@ -39,6 +39,7 @@ include "clients.pxi"    # how much of the store each client uses
 include "sessions.pxi"   # opening and ending; exactly-once requests
 include "expiring.pxi"   # the index of keys with a time to live
 include "keys.pxi"       # writing keys and values
+include "buckets.pxi"    # the token buckets of rate limiters
 include "permits.pxi"    # the queue of all locks, semaphores and elections
 include "founding.pxi"   # revisions begin above those of earlier clusters
 include "apply.pxi"      # from log entries to results: begin here
@@ -50,6 +51,7 @@ include "reader.pxi"     # reads as objects, for threads of this process
 include "store.pxi"      # the Python class for a store
 include "deadlines.pxi"  # when sessions expire
 include "ages.pxi"       # how long ago entries were written
+include "stamps.pxi"     # how the leader tells buckets the time
 include "key_deadlines.pxi"  # when keys expire
 include "commands.pxi"   # building commands as bytes
 include "decode.pxi"     # results of remote reads, from bytes to objects

@@ -76,6 +76,8 @@ cdef int execute(StoreState *store, const command *cmd, Outcome *out) except -1 
         return permits_apply(store, cmd, out)
     if operation == OPERATION_EXPIRE_KEYS:
         return keys_expire(store, cmd, out)
+    if operation == OPERATION_TAKE:
+        return buckets_take(store, cmd, out)
     if operation == OPERATION_SET_LIMITS:
         return apply_limits(store, cmd, out)
     if operation == OPERATION_SET_VERSION:
@@ -118,6 +120,8 @@ cdef inline const char *check_store_version(const StoreState *store, const comma
         return b"unknown flags"
     if cmd.flags & COMMAND_KEPT_TTL and store.cluster_version < STORE_VERSION_KEPT_TTL:
         return b"unknown flags"
+    if cmd.operation == OPERATION_TAKE and store.cluster_version < STORE_VERSION_BUCKETS:
+        return b"an unknown operation"
     if store.cluster_version >= STORE_VERSION_TTL:
         return NULL
     if cmd.flags & COMMAND_TTL or (cmd.flags & COMMAND_RESERVE and store.cluster_version < 4):

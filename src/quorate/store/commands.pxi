@@ -241,6 +241,45 @@ def expire_keys(list cohorts not None) -> bytes:
     return finish_command(&out.to)
 
 
+def take(object key, uint64_t burst, uint64_t refill, uint64_t period_us, list parts not None, *, uint64_t session=0) -> bytes:
+    """Take tokens from buckets of the limiter at ``key``, which gain ``refill`` millionths of a token in each period.
+
+    :func:`from_bucket` returns the parts. The leader adds the time.
+    """
+    cdef _Draft out = _Draft.__new__(_Draft)
+    cdef view part
+    begin_command(&out.to, OPERATION_TAKE, 0, session, None, 0, None, 256)
+    memset(sink_grow(&out.to, STAMP_BYTES), 0, STAMP_BYTES)
+    sink_u64(&out.to, burst)
+    sink_u64(&out.to, refill)
+    sink_u64(&out.to, period_us)
+    name_of(&out.to, key)
+    sink_u16(&out.to, <uint16_t> min(len(parts), 0xFFFF))
+    for encoded_part in parts:
+        view_of(encoded_part, &part)
+        if sink_put(&out.to, part.bytes, part.length) < 0:
+            raise MemoryError
+    return finish_command(&out.to)
+
+
+def from_bucket(
+    object key, list costs not None, uint64_t holder=0, uint64_t sequence=0, uint64_t kept=0, uint64_t spent=0,
+    uint64_t spent_ago_us=0, uint64_t wanted=0, uint32_t hold_ms=0, bint resets=False
+) -> bytes:
+    """Return a part for :func:`take`. `buckets.pxi` explains the arguments."""
+    cdef _Draft out = _Draft.__new__(_Draft)
+    cdef uint64_t number
+    for number in (holder, sequence, kept, spent, spent_ago_us, wanted):
+        sink_u64(&out.to, number)
+    sink_u32(&out.to, hold_ms)
+    sink_u8(&out.to, resets)
+    name_of(&out.to, key)
+    sink_u16(&out.to, <uint16_t> min(len(costs), 0xFFFF))
+    for number in costs:
+        sink_u64(&out.to, number)
+    return part_bytes(&out.to)
+
+
 # ---- transactions: the functions below return their parts as bytes -----------------------------------------------------
 
 _TARGETS = {"value": 0, "mod_revision": 1, "create_revision": 2, "version": 3, "session": 4, "number": 5, "digits": 6}

@@ -20,6 +20,7 @@ from quorate.store._store import (
     expire_keys,
     force_release,
     found,
+    from_bucket,
     has_ttl,
     holder_value,
     increment,
@@ -31,6 +32,7 @@ from quorate.store._store import (
     session_open,
     set_limits,
     set_version,
+    take,
     transaction,
     validate,
 )
@@ -52,6 +54,7 @@ __all__ = [
     "expire_keys",
     "force_release",
     "found",
+    "from_bucket",
     "has_ttl",
     "holder_value",
     "increment",
@@ -63,6 +66,7 @@ __all__ = [
     "session_open",
     "set_limits",
     "set_version",
+    "take",
     "transaction",
     "validate",
 ]

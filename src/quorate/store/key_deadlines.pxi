@@ -151,5 +151,11 @@ cdef class KeyDeadlines:
         if ages_merge(&self.checkpoints, ages, len(ages), now_ms):
             key_timers_clear(&self.timers)
 
+    def stamp(self, bytes take not None, uint64_t leadership, uint64_t now_us) -> bytes:
+        """Return a take as the leader with this number would append it."""
+        cdef bytes stamped = PyBytes_FromStringAndSize(PyBytes_AS_STRING(take), len(take))
+        stamp_take(self.owner.store, &self.checkpoints, leadership, now_us, <uint8_t *> PyBytes_AS_STRING(stamped), len(take))
+        return stamped
+
     def __len__(self) -> int:
         return self.timers.running.size() + self.timers.unchecked.size()
