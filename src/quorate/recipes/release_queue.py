@@ -9,7 +9,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import time
-from typing import Final, final
+from typing import Final, Protocol, final
 
 from quorate._process.forks import after_fork
 from quorate.client.backend import ClientSession
@@ -25,6 +25,13 @@ CHECK_SECONDS: Final = 0.5
 """How late a loss is reported if no other release follows."""
 POLL_SECONDS_MIN: Final = 0.0005
 POLL_SECONDS_MAX: Final = 0.05
+
+
+class Borrower(Protocol):
+    """Holds something that no session owns, such as the tokens of a limiter."""
+
+    def give_back(self, timeout: float) -> None:
+        """Return it, and wait for that at most so many seconds. Never raises."""
 
 
 @final
@@ -53,6 +60,7 @@ class ReleaseQueue:
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout
         self.is_used = False  # whether a release was ever submitted
+        self._borrowers: WeakValues[int, Borrower] = WeakValues()
         self._reset()
 
     def _reset(self) -> None:
@@ -72,6 +80,11 @@ class ReleaseQueue:
         while (oldest := next(iter(self._releases), release)) is not release and oldest.future.done:
             self._finish(oldest)
 
+    def add_borrower(self, borrower: Borrower) -> None:
+        """Let :meth:`drain` call a borrower, without keeping it alive."""
+        self._borrowers[id(borrower)] = borrower
+        _drain_at_exit(self)
+
     def wait_for_other_session(self, name: bytes, client_session: ClientSession, deadline: float) -> Flow[None]:
         """Wait until a request in this session cannot overtake the last release of a lock.
 
@@ -85,6 +98,8 @@ class ReleaseQueue:
     def drain(self) -> None:
         """Wait for the answers to all releases, and report losses. Blocks."""
         deadline = time.monotonic() + self._timeout
+        for borrower in self._borrowers.values():
+            borrower.give_back(max(deadline - time.monotonic(), 0.0))
         for release in list(self._releases):
             run(release.answered(deadline))
         self._finish_answered()
