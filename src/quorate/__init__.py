@@ -69,11 +69,14 @@ if TYPE_CHECKING:
     from quorate.config import RaftConfig
     from quorate.mapping._sync.live import Updates
     from quorate.mapping._sync.mapping import LiveMapping
+    from quorate.recipes._buckets import Verdict
     from quorate.recipes._sync.barrier import Barrier
+    from quorate.recipes._sync.cache import Cache
     from quorate.recipes._sync.counter import Counter
     from quorate.recipes._sync.double_barrier import DoubleBarrier
     from quorate.recipes._sync.election import Candidate, Election, Observation, Term
     from quorate.recipes._sync.group import Group, GroupWatch, Membership
+    from quorate.recipes._sync.limiter import Limiter
     from quorate.recipes._sync.lock import Lock
     from quorate.recipes._sync.multi_lock import MultiLock
     from quorate.recipes._sync.partitions import Partition, Partitions
@@ -82,6 +85,7 @@ if TYPE_CHECKING:
     from quorate.recipes._sync.rwlock import RWLock, Takeable
     from quorate.recipes._sync.semaphore import Permits, Semaphore
     from quorate.recipes._sync.sticky import StickyLock
+    from quorate.recipes.cache import CacheStats
     from quorate.recipes.election import Leader
     from quorate.recipes.group_view import Change, GroupMember
     from quorate.recipes.inspection import Claim
@@ -97,6 +101,8 @@ if TYPE_CHECKING:
 __all__ = [
     "AccessDenied",
     "Barrier",
+    "Cache",
+    "CacheStats",
     "CallCycle",
     "CallFailed",
     "Canceled",
@@ -126,6 +132,7 @@ __all__ = [
     "KeyValue",
     "Leader",
     "LimitExceeded",
+    "Limiter",
     "LiveMapping",
     "LiveRing",
     "Lock",
@@ -176,6 +183,7 @@ __all__ = [
     "Unreachable",
     "Unsupported",
     "Updates",
+    "Verdict",
     "WaitTimeout",
     "Watch",
     "__version__",
@@ -204,6 +212,10 @@ _LATER: Final = {
     "Claim": "recipes.inspection",
     "Client": "api.client",
     "Counter": "recipes._sync.counter",
+    "Cache": "recipes._sync.cache",
+    "CacheStats": "recipes.cache",
+    "Limiter": "recipes._sync.limiter",
+    "Verdict": "recipes._buckets",
     "Candidate": "recipes._sync.election",
     "Election": "recipes._sync.election",
     "Event": "api.watch",

@@ -9,6 +9,7 @@ from quorate.api.watch import AsyncWatch as Watch
 from quorate.mapping.live import AsyncUpdates as Updates
 from quorate.mapping.mapping import AsyncLiveMapping as LiveMapping
 from quorate.recipes.barrier import AsyncBarrier as Barrier
+from quorate.recipes.cache import AsyncCache as Cache
 from quorate.recipes.counter import AsyncCounter as Counter
 from quorate.recipes.double_barrier import AsyncDoubleBarrier as DoubleBarrier
 from quorate.recipes.election import AsyncCandidate as Candidate
@@ -19,6 +20,7 @@ from quorate.recipes.election import Leader
 from quorate.recipes.group import AsyncGroup as Group
 from quorate.recipes.group import AsyncGroupWatch as GroupWatch
 from quorate.recipes.group import AsyncMembership as Membership
+from quorate.recipes.limiter import AsyncLimiter as Limiter
 from quorate.recipes.lock import AsyncLock as Lock
 from quorate.recipes.multi_lock import AsyncMultiLock as MultiLock
 from quorate.recipes.partitions import AsyncPartition as Partition
@@ -37,6 +39,7 @@ from quorate.services.services import AsyncServices as Services
 
 __all__ = [
     "Barrier",
+    "Cache",
     "Candidate",
     "Client",
     "Counter",
@@ -47,6 +50,7 @@ __all__ = [
     "GroupWatch",
     "Item",
     "Leader",
+    "Limiter",
     "LiveMapping",
     "LiveRing",
     "Lock",

@@ -35,10 +35,12 @@ from quorate.store.views import PermitKind
 if TYPE_CHECKING:  # each is imported by the method that makes it: few programs need them all
     from quorate.mapping.mapping import AsyncLiveMapping
     from quorate.recipes.barrier import AsyncBarrier
+    from quorate.recipes.cache import AsyncCache, TaskLoad
     from quorate.recipes.counter import AsyncCounter
     from quorate.recipes.double_barrier import AsyncDoubleBarrier
     from quorate.recipes.election import AsyncElection
     from quorate.recipes.group import AsyncGroup
+    from quorate.recipes.limiter import AsyncLimiter
     from quorate.recipes.lock import AsyncLock
     from quorate.recipes.multi_lock import AsyncMultiLock
     from quorate.recipes.partitions import AsyncPartition, AsyncPartitions
@@ -89,6 +91,14 @@ def _election_class() -> type[AsyncElection]:
         from quorate.recipes.election import AsyncElection
 
     return AsyncElection
+
+
+@functools.cache
+def _limiter_class() -> type[AsyncLimiter]:
+    with lazy_import():
+        from quorate.recipes.limiter import AsyncLimiter
+
+    return AsyncLimiter
 
 
 @final
@@ -541,6 +551,44 @@ class Client:
             from quorate.recipes.counter import AsyncCounter
 
         return AsyncCounter(self._core, self._runner, name)
+
+    def limiter(
+        self,
+        name: Key,
+        *,
+        rate: float,
+        per: float = 1.0,
+        burst: int | None = None,
+        when_cut_off: Literal["raise", "deny", "allow"] = "raise",
+        timeout: float | None = None,
+    ) -> AsyncLimiter:
+        """Return a rate limit for each key, which all processes with this name share: see :class:`Limiter`.
+
+        - ``rate``, ``per``: a key's bucket gains ``rate`` tokens in ``per`` seconds.
+        - ``burst``: how many tokens a full bucket has. The default is ``rate``.
+        - ``when_cut_off``: what a hit does if the process holds no tokens for it and cannot ask the cluster.
+          ``"raise"`` raises NoQuorum.
+        - ``timeout``: seconds that a hit waits to find that out. The default is the client's timeout.
+
+        It needs Quorate's own nodes, and raises Unsupported on other services.
+        """
+        return _limiter_class()(self._core, self._runner, name, rate, per, burst, when_cut_off, timeout)
+
+    def cache[K: str | bytes | int, V](
+        self, name: Key, load: TaskLoad[K, V], *, max_size: int = 100_000, ttl: float | None = 600.0, lease: float = 3.0
+    ) -> AsyncCache[K, V]:
+        """Return a cache in this process, which any process with this name can invalidate: see :class:`Cache`.
+
+        - ``load(key)``: returns the value of a key that is not in memory.
+        - ``max_size``: how many values are kept. The least recently used one makes room.
+        - ``ttl``: seconds after which a value is loaded again, or None for never.
+        - ``lease``: about how long an invalidation waits for this process if it is paused or cut off. It is raised to
+          the shortest lease of the service.
+        """
+        with lazy_import():
+            from quorate.recipes.cache import AsyncCache
+
+        return AsyncCache(self._core, self._runner, name, load, max_size, ttl, lease)
 
     @opening
     async def ring(self, name: Key, *, vnodes: int = 160, seed: int = 0, timeout: float | None = None) -> AsyncLiveRing:

@@ -30,10 +30,12 @@ from quorate.store.views import PermitKind
 if TYPE_CHECKING:  # each is imported by the method that makes it: few programs need them all
     from quorate.mapping._sync.mapping import LiveMapping
     from quorate.recipes._sync.barrier import Barrier
+    from quorate.recipes._sync.cache import Cache, ThreadLoad
     from quorate.recipes._sync.counter import Counter
     from quorate.recipes._sync.double_barrier import DoubleBarrier
     from quorate.recipes._sync.election import Election
     from quorate.recipes._sync.group import Group
+    from quorate.recipes._sync.limiter import Limiter
     from quorate.recipes._sync.lock import Lock
     from quorate.recipes._sync.multi_lock import MultiLock
     from quorate.recipes._sync.partitions import Partition, Partitions
@@ -84,6 +86,14 @@ def _election_class() -> type[Election]:
         from quorate.recipes._sync.election import Election
 
     return Election
+
+
+@functools.cache
+def _limiter_class() -> type[Limiter]:
+    with lazy_import():
+        from quorate.recipes._sync.limiter import Limiter
+
+    return Limiter
 
 
 @final
@@ -509,6 +519,50 @@ class Client:
             from quorate.recipes._sync.counter import Counter
 
         return Counter(self._core, self._runner, name)
+
+    def limiter(
+        self,
+        name: Key,
+        *,
+        rate: float,
+        per: float = 1.0,
+        burst: int | None = None,
+        when_cut_off: Literal["raise", "deny", "allow"] = "raise",
+        timeout: float | None = None,
+    ) -> Limiter:
+        """Return a rate limit for each key, which all processes with this name share: see :class:`Limiter`.
+
+        - ``rate``, ``per``: a key's bucket gains ``rate`` tokens in ``per`` seconds.
+        - ``burst``: how many tokens a full bucket has. The default is ``rate``.
+        - ``when_cut_off``: what a hit does if the process holds no tokens for it and cannot ask the cluster.
+          ``"raise"`` raises NoQuorum.
+        - ``timeout``: seconds that a hit waits to find that out. The default is the client's timeout.
+
+        It needs Quorate's own nodes, and raises Unsupported on other services.
+        """
+        return _limiter_class()(self._core, self._runner, name, rate, per, burst, when_cut_off, timeout)
+
+    def cache[K: str | bytes | int, V](
+        self,
+        name: Key,
+        load: ThreadLoad[K, V],
+        *,
+        max_size: int = 100_000,
+        ttl: float | None = 600.0,
+        lease: float = 3.0,
+    ) -> Cache[K, V]:
+        """Return a cache in this process, which any process with this name can invalidate: see :class:`Cache`.
+
+        - ``load(key)``: returns the value of a key that is not in memory.
+        - ``max_size``: how many values are kept. The least recently used one makes room.
+        - ``ttl``: seconds after which a value is loaded again, or None for never.
+        - ``lease``: about how long an invalidation waits for this process if it is paused or cut off. It is raised to
+          the shortest lease of the service.
+        """
+        with lazy_import():
+            from quorate.recipes._sync.cache import Cache
+
+        return Cache(self._core, self._runner, name, load, max_size, ttl, lease)
 
     def ring(self, name: Key, *, vnodes: int = 160, seed: int = 0, timeout: float | None = None) -> LiveRing:
         """Return the hash ring of a group, which follows its members: see :class:`LiveRing`.

@@ -343,6 +343,7 @@ include "native/members/speeds.pxi"              # how fast the voters are, whil
 
 include "native/ttl/key_ages.pxi"                # how a time to live goes on over elections and restarts
 include "native/ttl/key_expiry.pxi"              # the end of keys whose time to live has passed
+include "native/ttl/stamps.pxi"                  # the leader's time in the commands of rate limiters
 include "native/ttl/first_use.pxi"               # the first write with a time to live raises the store version
 
 include "native/requests/member_requests.pxi"    # how requests about members reach the leader

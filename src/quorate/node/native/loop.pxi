@@ -24,6 +24,7 @@ cdef int loop_step(Loop *loop, Event *event) except -1 nogil:
     """Pass an event to the core, and carry out its update in the required order."""
     cdef Update update
     event.now_us = clock_microseconds()
+    stamp_proposals(loop, event)
     if raft_step(loop.core, event, &update) != 0:
         return raise_broken_invariant(loop)
     loop.raft.steps += 1

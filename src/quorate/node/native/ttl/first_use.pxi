@@ -17,6 +17,7 @@ from quorate.store._csrc cimport (
     COMMAND_OWNED,
     OPERATION_INCREMENT,
     OPERATION_TRANSACTION,
+    STORE_VERSION_BUCKETS,
     STORE_VERSION_COUNTERS,
     STORE_VERSION_KEPT_TTL,
     command_decode,
@@ -67,6 +68,8 @@ cdef inline uint8_t needed_version(Loop *loop, const Request *request) noexcept 
     cdef const uint8_t *bytes = <const uint8_t *>request.command.bytes
     cdef size_t length = request.command.length
     cdef uint8_t for_ttl = command_ttl_version(bytes, length)
+    if command_is_take(bytes, length):
+        return STORE_VERSION_BUCKETS
     if command_has_numbers(bytes, length):
         return STORE_VERSION_COUNTERS
     if STORE_VERSION_TTL <= loop.store.cluster_version < STORE_VERSION_COUNTERS and length >= COMMAND_HEAD and (
@@ -97,7 +100,8 @@ cdef inline bint is_first_use(Loop *loop, const Request *request) noexcept nogil
 
 
 cdef int describe_obstacle(const Peer *peer, bint is_silent, string *why) except -1 nogil:
-    why.assign(b"cannot compare numbers, or keep or add a deadline in an increment, before all members support it: member ")
+    why.assign(b"cannot limit a rate, compare numbers, or keep or add a deadline in an increment, ")
+    why.append(b"before all members support it: member ")
     why.append(peer.name)
     if is_silent:
         why.append(b" does not answer; start it, or remove it")
