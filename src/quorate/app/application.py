@@ -106,8 +106,8 @@ class App:
 
     ``name``: 1 to 64 letters, digits, ``-``, ``_`` and ``.``. Processes with the same name form one app.
 
-    ``encrypt``: whether the processes of the app encrypt the connections between them. By default they do so if they
-    use a secret of the cluster.
+    ``encrypt``: whether the processes of the app encrypt the connections between them. On Quorate's nodes, the default
+    is to encrypt if they use a secret. On other services, a worker encrypts unless it listens only on loopback.
 
     ``version``: any text that names this build of the program, such as a tag. ``quorate app status``, the console and
     the metrics show it for each worker.

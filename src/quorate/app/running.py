@@ -36,12 +36,13 @@ from quorate.app.model.definition import Definition
 from quorate.app.model.resources import Resources
 from quorate.app.model.threads import ThreadPool
 from quorate.app.model.topics import encode_broadcast
-from quorate.app.placement.certificates import load_encryption, uses_secret
+from quorate.app.placement.certificates import Certificates, uses_secret
 from quorate.app.placement.copies import ClusterStamps
 from quorate.app.placement.membership import Membership
 from quorate.app.placement.table import SECRET
 from quorate.app.placement.tunnels import new_tunnel
 from quorate.app.placement.watcher import TableWatcher
+from quorate.app.placement.writers import Writers
 from quorate.app.runtime.host import Host
 from quorate.app.state.store import StateStore
 from quorate.app.tasks.counting.offline import MeasureOutboxAt
@@ -49,11 +50,12 @@ from quorate.app.tasks.dispatch.worker_queues import WorkerQueues
 from quorate.app.tasks.intake.relay import IncomingTasks
 from quorate.app.tasks.slots import follow_stored_slots
 from quorate.app.transport.peers import Peers
+from quorate.app.transport.tokens import Prover
 from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.features import open_databases, open_incoming_tasks, open_jobs, open_limits
 from quorate.app.worker.grants import advising_whole_prefix
 from quorate.app.worker.joining import describe_worker, join, new_membership
-from quorate.app.worker.listener import WorkerListener
+from quorate.app.worker.listener import new_listener
 from quorate.app.worker.monitoring import (
     new_monitor,
     open_request_handler,
@@ -144,13 +146,16 @@ class Running:
             await self.watcher.start()
             stack.push_async_callback(self.watcher.stop)
             follow_stored_slots(self.app.definitions, self.watcher, is_worker=self._options is not None)
-            encryption = None
+            certificates, encryption = Certificates(self.client, self.watcher), None
             if uses_secret(client) if self.app.encrypt is None else self.app.encrypt:
-                encryption = await load_encryption(self.client, self.watcher)
+                encryption = await certificates.load()
             name, stamps = f"{socket.gethostname()} {os.getpid()}", ClusterStamps(self.client, self.watcher.table)
             if (tunnel := new_tunnel(client)) is not None:
                 stack.push_async_callback(tunnel.close)
-            peers = Peers(self.app.name, name, secret, self.deadlines, encryption, stamps, tunnel)
+            writers = Writers(self.client, self.watcher.table)
+            prover = Prover(writers, is_eager=True, is_worker=self._options is not None)
+            peers = Peers(self.app.name, name, secret, self.deadlines, encryption, stamps, tunnel, prover)
+            peers.encryption_of = certificates.encryption_of
             stack.push_async_callback(peers.close)
             stack.push_async_callback(peers.drain)
             self.caller = Caller(self.watcher, peers, self.app.extensions)
@@ -174,7 +179,7 @@ class Running:
                     self.app, self._options, self._target, self.client, self.watcher, peers, self.caller, self.runtime,
                     self.resources, stack, lambda: self.name,
                 )  # fmt: skip
-                await self._serve(setup, secret)
+                await self._serve(setup, secret, certificates)
             self.app._running.append(self)
             stack.callback(self._step_back)
             self.app._running.remove(self)
@@ -215,7 +220,7 @@ class Running:
             assert row is not None, "it was just written"
         return row.value
 
-    async def _serve(self, setup: WorkerSetup, secret: bytes) -> None:
+    async def _serve(self, setup: WorkerSetup, secret: bytes, certificates: Certificates) -> None:
         """Start the subsystems of a worker. They stop in the reverse order, so read upward for the shutdown."""
         # 1. The store, and all that executes the app's code.
         binding = await open_storage(setup)
@@ -227,7 +232,7 @@ class Running:
         self.databases = open_databases(setup, components)
         self.incoming = open_incoming_tasks(setup, components)
         self.limit_clients = open_limits(setup, components)
-        listener = WorkerListener(setup, components, binding)
+        listener = await new_listener(setup, components, binding, certificates)
         runs = WorkerRuns(setup, components, processes)
         runs.open(listener, self.limit_clients, self.databases)
         self.engine, self.queues = runs.engine, runs.queues

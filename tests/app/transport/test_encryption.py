@@ -55,7 +55,7 @@ async def wiretap(port: int) -> AsyncIterator[tuple[int, bytearray]]:
         await asyncio.gather(copy(reader, to_writer), copy(to_reader, writer))
 
     server = await asyncio.start_server(accept, "127.0.0.1", 0)
-    async with server:
+    with contextlib.closing(server):
         yield server.sockets[0].getsockname()[1], seen
 
 
@@ -175,14 +175,15 @@ def test_processes_that_start_together_agree_on_one_certificate() -> None:
     asyncio.run(asyncio.wait_for(main(), 60))
 
 
-def test_different_encryption_settings_are_explained() -> None:
+def test_caller_encrypts_more_than_it_demands_but_never_less() -> None:
     async def main() -> None:
-        for encrypts in (True, False):
-            app, _ = mirror(encrypts)
-            other, Mirror = mirror(not encrypts)
-            async with quorate.aio.local() as client, app.run(client), other.connect(client):
+        (plain, _), (strict, Mirror), (easy, EasyMirror) = mirror(False), mirror(True), mirror(False)
+        async with quorate.aio.local() as client:
+            async with plain.run(client), strict.connect(client):
                 with pytest.raises(AccessDenied, match=r"Mirror 'a': .* encrypts connections between workers, and .*"):
                     await Mirror.at("a").show(b"1")
+            async with strict.run(client), easy.connect(client):
+                assert await EasyMirror.at("a").show(b"1") == b"1"
 
     asyncio.run(asyncio.wait_for(main(), 60))
 

@@ -7,7 +7,8 @@ import pytest
 from app.support.event_loop import in_event_loop
 from postgres.ledger import make_app
 from quorate import aio, op
-from quorate.app.placement.table import SECRET, STAMPS
+from quorate.app.admin.connection import open_admin
+from quorate.app.placement.table import SECRET, STAMPS, WRITERS
 from quorate.errors import LimitExceeded, Unreachable
 
 pytestmark = pytest.mark.usefixtures("patient_handshakes")
@@ -36,11 +37,17 @@ async def test_call_is_not_sent_to_another_deployment_at_a_workers_address(name,
 async def test_worker_is_checked_once_and_takes_its_stamp_with_it():
     caller, account = make_app()
     async with aio.local() as client:
-        async with make_app()[0].run(client, name="w", ttl=60), caller.connect(client) as running:
+        async with (
+            make_app()[0].run(client, name="w", ttl=60),
+            caller.connect(client) as running,
+            open_admin(client, "ledger") as admin,
+        ):
             for _ in range(3):
                 await asyncio.gather(*(account(key).deposit(1) for key in "abc"))
-                (await running.caller._connect("w")).channel.close()
-            assert (await client.get(f"{PREFIX}{STAMPS}w")).version == 2
+                for one in (running.caller, admin.caller()):
+                    (await one._connect("w")).channel.close()
+            assert (await client.get(f"{PREFIX}{STAMPS}w")).version == 2  # for the operator, which writes nothing
+            assert sum(row.version for row in await client.range(prefix=PREFIX + WRITERS)) == 2  # with the spare row
         assert await client.count(prefix=PREFIX + STAMPS) == 0
 
 

@@ -22,13 +22,15 @@ from quorate.app.core.records.slots import Declaration
 from quorate.app.core.records.wire import ADMIN, Call, Failure, Reply
 from quorate.app.jobs.control import JobControl
 from quorate.app.model.extensions import Extensions
+from quorate.app.placement.certificates import Certificates
 from quorate.app.placement.copies import ClusterStamps
 from quorate.app.placement.table import SECRET, Worker
 from quorate.app.placement.tunnels import new_tunnel
 from quorate.app.placement.watcher import TableWatcher
+from quorate.app.placement.writers import Writers
 from quorate.app.stores.binding import CLUSTER, StoreRecord, postgres_of
-from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.peers import Peers
+from quorate.app.transport.tokens import Prover
 from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, RequestTimeout, Unreachable
 
 __all__ = ["APPS", "Admin", "NoWorker", "app_names", "listed", "open_admin"]
@@ -85,7 +87,9 @@ class Admin:
         self.timeout: Final[float] = cluster._core.timeout
         self._secret = secret
         self._tunnel = new_tunnel(cluster)
-        self._peers: dict[tuple[bool, bool], Peers] = {}
+        self._certificates = Certificates(self.client, self.watcher)
+        self._prover = Prover(Writers(self.client, self.table), is_eager=False)
+        self._peers: dict[bool, Peers] = {}
         self._callers: dict[Peers, Caller] = {}
         self._store_name: tuple[StoreRecord, str] | None = None
         self._failed_at: dict[str, float] = {}
@@ -131,7 +135,7 @@ class Admin:
         return sorted(self.table.workers.values(), key=lambda worker: self._failed_at.get(worker.name, 0.0))
 
     async def check_may_write(self) -> None:
-        """Raise AccessDenied for a read-only grant. Workers do not check grants, so this asks the cluster."""
+        """Raise AccessDenied for a read-only grant, before any worker has to refuse a change."""
         await self.client.delete("write-check")
 
     def jobs(self) -> JobControl:
@@ -140,8 +144,7 @@ class Admin:
 
     def caller(self) -> Caller:
         """Return a caller for Quorate's own components."""
-        is_encrypted = any(worker.encrypted for worker in self.table.workers.values())
-        peers = self._peers_for(is_encrypted)
+        peers = self._peers_for(checks_stamp=True)
         if peers not in self._callers:
             self._callers[peers] = Caller(self.watcher, peers, Extensions())
         return self._callers[peers]
@@ -189,7 +192,7 @@ class Admin:
         restored dump; see ``transport/stamps.py``.
         """
         call = Call(0, ADMIN, b"", 0, 0, seconds, msgspec.msgpack.encode(request))
-        peer = await self._peers_for(worker.encrypted, checks_stamp).connect(worker.name, worker.route, call.seconds)
+        peer = await self._peers_for(checks_stamp).connect(worker.name, worker.route, call.seconds)
         answer = await peer.ask(call, time.monotonic() + call.seconds)
         if isinstance(answer, Reply):
             return msgspec.msgpack.decode(answer.value, type=result)
@@ -202,18 +205,16 @@ class Admin:
         peer.forget(call.id)
         raise RequestTimeout(f"the worker {worker.name} did not answer in time; the request may have taken effect")
 
-    def _peers_for(self, is_encrypted: bool, checks_stamp: bool = True) -> Peers:
-        peers = self._peers.get((is_encrypted, checks_stamp))
+    def _peers_for(self, checks_stamp: bool) -> Peers:
+        peers = self._peers.get(checks_stamp)
         if peers is None:
-            encryption = Encryption(self.table.certificates) if is_encrypted else None
             name, deadlines = f"operator {socket.gethostname()} {os.getpid()}", Deadlines(asyncio.get_running_loop())
             stamps = ClusterStamps(self.client, self.table) if checks_stamp else None
-            peers = Peers(self.name, name, self._secret, deadlines, encryption, stamps, self._tunnel)
-            self._peers[is_encrypted, checks_stamp] = peers
+            peers = Peers(self.name, name, self._secret, deadlines, None, stamps, self._tunnel, self._prover)
+            peers.encryption_of = self._certificates.encryption_of
+            self._peers[checks_stamp] = peers
             # The tunnel cannot detect that a worker has died. So create a Caller, which watches the table and closes
             # the connections to dead workers.
             if self._tunnel is not None:
                 self._callers[peers] = Caller(self.watcher, peers, Extensions())
-        elif peers.encryption is not None:
-            peers.encryption.update(self.table.certificates)
         return peers

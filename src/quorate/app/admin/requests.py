@@ -6,13 +6,14 @@ A request is the argument of a call to the method ``ADMIN``.
 from __future__ import annotations
 
 import hashlib
-from typing import Literal, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 import msgspec
 
 from quorate.app.health.clocks import ReadClock
 from quorate.app.history.requests import EraseRuns
-from quorate.app.indexes.requests import IndexRequest
+from quorate.app.indexes.requests import IndexRequest, ParseQuery
+from quorate.app.model.search import SearchRequest
 from quorate.app.state.store import Address, Kind, Listed, Row
 from quorate.app.tasks.counting.figures import CountQueues, ReportActivity
 from quorate.app.tasks.dispatch.messages import QueueRequest
@@ -20,7 +21,7 @@ from quorate.app.workflows.attempts.detached import Collect, Forget, ListKept
 
 __all__ = [
     "Change", "Entries", "Erase", "Examine", "Keys", "Load", "Measure", "ParseKey", "ParseSignal", "Read",
-    "Request", "Scan", "Settle", "Write", "WriteIf", "digest_of",
+    "Request", "Scan", "Settle", "Write", "WriteIf", "digest_of", "only_reads",
 ]  # fmt: skip
 
 
@@ -135,3 +136,16 @@ HealthRequest: TypeAlias = Measure | Examine | ReadClock
 Request: TypeAlias = (
     Read | Change | ParseKey | ParseSignal | HealthRequest | IndexRequest | Collect | Forget | ListKept | TaskRequest
 )
+
+_reading_decoder: Final = msgspec.msgpack.Decoder(
+    Read | ParseKey | ParseSignal | HealthRequest | SearchRequest | ParseQuery | CountQueues
+)
+
+
+def only_reads(request: bytes) -> bool:
+    """Return whether an encoded request is known to change nothing."""
+    try:
+        _reading_decoder.decode(request)
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
+        return False
+    return True

@@ -446,17 +446,16 @@ class Caller(BaseCaller):
         )
 
     async def _connect(self, name: str, timeout: float | None = None) -> Peer:
-        """Connect to a worker. Raises Unreachable, or AccessDenied if only one side uses encryption."""
+        """Connect to a worker. Raises Unreachable, or AccessDenied if it lacks the required encryption."""
         if self._ended:  # the app has ended since the call began
             raise Unreachable(self._ended)
         worker = self._table.workers.get(name)
         if worker is None:
             raise Unreachable(f"the worker {name} is gone")
-        if worker.encrypted != (self._peers.encryption is not None):
-            encrypts, does_not = ("it", "this process") if worker.encrypted else ("this process", "it")
+        if self._peers.requires_encryption and not worker.encrypted:
             raise AccessDenied(
-                f"cannot call the worker {name}: {encrypts} encrypts connections between workers, and {does_not} does "
-                "not. Start all processes of the app with a secret of the cluster, or all of them without one"
+                f"cannot call the worker {name}: this process encrypts connections between workers, and it does not. "
+                "Start all processes of the app with the same encrypt= and a secret of the cluster, or all without one"
             )
         return await self._peers.connect(worker.name, worker.route, timeout)
 

@@ -80,7 +80,10 @@ def read_only_refusal(context: Context) -> AccessDenied | None:
     message or run may have the header.
     """
     if (context.is_read or context.is_stream) and READ_ONLY in (current_headers.get() or ()):
-        return AccessDenied("this request may only read, because it comes from a link on another site: use POST")
+        return AccessDenied(
+            "this request may only read: if it comes from a link on another site, use POST; otherwise give its process "
+            "the right to write to the app"
+        )
     return None
 
 

@@ -1,7 +1,8 @@
 """The certificates in the table, with which the processes of an app encrypt their connections.
 
 The app keeps a self-signed certificate and its private key in the cluster, next to the table of its workers. Every
-process that may read the keys of the app there can call its workers, and no other process can.
+process that may read the keys of the app there can connect to its workers, and no other process can. A worker's row
+says whether it encrypts, and callers follow that.
 
 While a certificate is being replaced, there are two of them. Every process accepts both, and presents the older one
 until it is deleted. By then, all other processes know the newer one.
@@ -11,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime
-from typing import Final
+from typing import Final, final
 
 from quorate._process.fork_delay import delay_forks, lazy_import
 from quorate.aio import Client
@@ -22,7 +23,7 @@ from quorate.app.transport.encryption import Encryption
 from quorate.client.native import NativeBackend
 from quorate.errors import ConfigError
 
-__all__ = ["load_encryption", "replace_certificate", "uses_secret"]
+__all__ = ["Certificates", "replace_certificate", "uses_secret"]
 
 OVERLAP_SECONDS: Final = 10.0
 """How long both certificates are accepted. Every process that reaches the cluster learns the new one in this time."""
@@ -75,15 +76,32 @@ async def _create(client: Client, number: int) -> None:
     await client.transaction().when(op.missing(key)).then(op.put(key, new_certificate(number))).commit()
 
 
-async def load_encryption(client: Client, watcher: TableWatcher) -> Encryption:
-    """Return the encryption of this process. The first process of an app creates the certificate."""
-    if not watcher.table.certificates:
-        await _create(client, 1)
-        while not watcher.table.certificates:
-            await watcher.change(1.0)
-    encryption = Encryption(watcher.table.certificates)
-    watcher.listen(lambda: encryption.update(watcher.table.certificates))
-    return encryption
+@final
+class Certificates:
+    """The encryption of one process, which is set up when it is first needed."""
+
+    def __init__(self, client: Client, watcher: TableWatcher) -> None:
+        self._client, self._watcher, self._table = client, watcher, watcher.table
+        self._encryption: Encryption | None = None
+
+    async def load(self) -> Encryption:
+        """Return the encryption. The first process of an app that needs it creates the certificate."""
+        if not self._table.certificates:
+            await _create(self._client, 1)
+            while not self._table.certificates:
+                await self._watcher.change(1.0)
+        return self._set_up()
+
+    def encryption_of(self, name: str) -> Encryption | None:
+        """Return the encryption for a connection to a worker, or None if that worker uses none."""
+        worker = self._table.workers.get(name)
+        return self._set_up() if (self._table.certificates if worker is None else worker.encrypted) else None
+
+    def _set_up(self) -> Encryption:
+        if self._encryption is None:
+            encryption = self._encryption = Encryption(self._table.certificates)
+            self._watcher.listen(lambda: encryption.update(self._table.certificates))
+        return self._encryption
 
 
 async def replace_certificate(client: Client, table: Table, app: str) -> None:

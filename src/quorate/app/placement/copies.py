@@ -18,10 +18,12 @@ from quorate.aio import Client
 from quorate.app.core._core import Deadlines
 from quorate.app.core.records.processes import process_id
 from quorate.app.placement.table import CERTIFICATES, SECRET, STAMPS, Table
+from quorate.app.placement.writers import Writers
 from quorate.app.stores.binding import Binding, StoreRecord, postgres_of
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.peers import Peers
 from quorate.app.transport.stamps import OtherCopy, OtherVersion
+from quorate.app.transport.tokens import Prover
 from quorate.errors import ConfigError, QuorateError, Unreachable
 
 if TYPE_CHECKING:
@@ -139,9 +141,10 @@ async def _uses_this_cluster(client: Client, catalog: Catalog, worker: ListedWor
     if secret is None:
         return False
     encryption = Encryption(dict(enumerate(certificates))) if worker.is_encrypted else None
+    prover = Prover(Writers(client, Table()), is_eager=False)
     for _ in range(2):  # try twice: the stamp of a worker that is just leaving may be deleted already
         deadlines, stamps = Deadlines(asyncio.get_running_loop()), ClusterStamps(client, Table())
-        peers = Peers(catalog.app, "a new user of the store", secret.value, deadlines, encryption, stamps)
+        peers = Peers(catalog.app, "a new user of the store", secret.value, deadlines, encryption, stamps, None, prover)
         try:
             await peers.connect("", worker.address)
         except Unreachable as error:

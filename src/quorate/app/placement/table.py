@@ -52,6 +52,9 @@ SCANS: Final = "scans/"
 
 STAMPS: Final = "stamps/"
 """The prefix of the rows ``stamps/<worker>``, outside the table and owned by sessions; see ``copies.py``."""
+
+WRITERS: Final = "writers/"
+"""The prefix of the rows ``writers/<number>``, outside the table; see ``writers.py``."""
 SMALL_FLEET_WORKERS: Final = 16
 WAIT_FACTOR_MAX: Final = 5.0
 """Beyond a small fleet, ``Table.wait_factor`` grows with the number of workers, up to this value."""
@@ -120,6 +123,8 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     """The process id in the worker's greeting, which is also its address in the tunnel."""
     machine: str = ""
     """Identifies the worker's machine; see ``transport/machines.py``. Empty if the worker has no tunnel."""
+    digest: str = ""
+    """The digest of the token with which it proves its right to write; see ``transport/tokens.py``."""
 
     @property
     def route(self) -> str:

@@ -14,7 +14,7 @@ from quorate.client.urls import parse_url
 from quorate.engine.addresses import join_address, parse_address, split_address
 from quorate.errors import AccessDenied, ConfigError, Unsupported
 
-__all__ = ["advertised_address", "choose_addresses", "split_advertised", "wants_port"]
+__all__ = ["advertised_address", "choose_addresses", "is_loopback", "split_advertised", "wants_port"]
 
 DISCARD_PORT = 9
 ANY_HOSTS = ("0.0.0.0", "::", "")
@@ -96,6 +96,19 @@ def is_any_host(listen: str) -> bool:
     try:
         return split_address(listen)[0] in ANY_HOSTS
     except ValueError:  # the server reports it
+        return False
+
+
+def is_loopback(address: str) -> bool:
+    """Return whether only this machine can use an address, with or without a port.
+
+    >>> [is_loopback(one) for one in ("127.0.0.1:0", "::1", "localhost:7500", "0.0.0.0:7500", "h1")]
+    [True, True, True, False, False]
+    """
+    try:
+        host = address if _is_ip_address(address) else split_address(address)[0]
+        return host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
         return False
 
 

@@ -65,6 +65,8 @@ class Connection(BaseConnection, asyncio.BufferedProtocol):
         super().__init__(received, self._budget.buffer)
         self.peer = ""
         """Name and address of the peer, for messages."""
+        self.is_tunneled = False
+        """Whether a worker has accepted this connection through the tunnel."""
         self.on_room: Callable[[], None] = lambda: None
         """Called when the connection is not congested any more."""
         self._greeted = greeted

@@ -21,6 +21,8 @@ import time
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, TypeAlias, final
 
+import msgspec
+
 from quorate.app.core._core import BasePeer, Deadlines
 from quorate.app.core.records.processes import process_id
 from quorate.app.core.records.routes import NO_ADDRESS, split_route
@@ -32,6 +34,7 @@ from quorate.app.core.records.wire import (
     Challenge,
     Credit,
     End,
+    Failure,
     Greeting,
     Hello,
     Message,
@@ -42,7 +45,9 @@ from quorate.app.transport.budget import Budget
 from quorate.app.transport.connection import CLOSE_SECONDS, Connection
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.routes import Router
-from quorate.app.transport.stamps import OtherCopy, OtherVersion, StampChecker, StampSource, StampUnavailable
+from quorate.app.transport.stamps import OtherCopy, OtherVersion, StampSource, StampUnavailable
+from quorate.app.transport.tokens import PROVE, Proof, Prover
+from quorate.app.transport.vetting import Vetting
 from quorate.app.tunnel.tunnel import Tunnel
 from quorate.engine.addresses import split_address
 from quorate.errors import ConnectionLost, Moved, Overloaded, QuorateError, Unreachable
@@ -55,7 +60,7 @@ TUNNEL_CONNECT_SECONDS: Final = 3.0
 PORT_RETRY_SECONDS: Final = 10.0
 """How often a worker's port is tried again while the worker is reached through the tunnel."""
 STAMP_CHECK_SECONDS: Final = 5.0
-"""How long a worker's write of its stamp and the caller's read may take together."""
+"""How long the check of a worker's stamp, or of the caller's token, may take."""
 GONE_SECONDS: Final = 0.5
 """How long a worker whose session has ended may take to answer earlier calls."""
 TICK_SECONDS: Final = 0.25
@@ -86,6 +91,8 @@ class Peer(BasePeer):
         self._has_told = False
         self.has_ended = False
         self.stamp_answer: Final[asyncio.Future[Message | QuorateError]] = deadlines.loop.create_future()
+        self.on_refusal: Callable[[Peer], QuorateError] | None = None
+        """Set while the worker lacks the proof of this process's right to write; see ``vetting.py``."""
 
     @staticmethod
     def tick_all(peers: Iterable[Peer]) -> tuple[bool, list[Peer]]:
@@ -121,6 +128,8 @@ class Peer(BasePeer):
         """Send a message that has no answer. Raises an error only if it was not sent."""
         if self.channel is None or not self.channel.open:
             raise self._ended()
+        if self.on_refusal is not None and not message.id:
+            raise self.on_refusal(self)  # the worker would drop a cast silently
         self.channel.send(message)
         self._has_told = True
         if self.on_use is not None:
@@ -128,6 +137,14 @@ class Peer(BasePeer):
 
     def _ended(self) -> Unreachable:
         return Unreachable(f"the connection with the worker {self.name} has ended")
+
+    async def show_proof(self, proof: Proof) -> bool:
+        """Return whether the worker accepts a proof. Raises QuorateError."""
+        call = Call(0, PROVE, b"", 0, 0, 0.0, msgspec.msgpack.encode(proof))
+        answer = await self.ask(call, time.monotonic() + STAMP_CHECK_SECONDS)
+        if isinstance(answer, Reply):
+            return msgspec.msgpack.decode(answer.value, type=bool)
+        raise Unreachable(answer.message if isinstance(answer, Failure) else str(answer or "no answer in time"))
 
     def open(self, message: Call, answered: Callable[[Answer], None]) -> None:
         """Start a stream. Its answers are passed to ``answered`` until it ends."""
@@ -167,6 +184,8 @@ class Peer(BasePeer):
             self._end_all(Moved, f"the worker {self.name} has left")
             if self.channel is not None:
                 self.channel.close()
+        elif not message.id and self.on_refusal is not None:
+            self.on_refusal(self)
         elif not message.id and not self.stamp_answer.done():
             self.stamp_answer.set_result(message)
         elif message.id in self._streams:
@@ -183,7 +202,7 @@ class Peer(BasePeer):
         )
 
     def _end_all(self, error: type[QuorateError], text: str) -> None:
-        self.has_ended = True
+        self.has_ended, self.on_refusal = True, None
         if not self.stamp_answer.done():
             self.stamp_answer.set_result(Unreachable("it has left, or another app uses its port"))
         calls, self._calls = self._calls, {}
@@ -275,10 +294,15 @@ class Peers:
 
     def __init__(
         self, app: str, name: str, secret: bytes, deadlines: Deadlines, encryption: Encryption | None = None,
-        stamps: StampSource | None = None, tunnel: Tunnel | None = None,
+        stamps: StampSource | None = None, tunnel: Tunnel | None = None, prover: Prover | None = None,
     ) -> None:  # fmt: skip
-        self._checker = None if stamps is None else StampChecker(stamps)
-        self.encryption: Final = encryption
+        self._vetting = stamps and prover and Vetting(stamps, prover, self._start_check)
+        self.prover: Final = prover
+        self.encryption = encryption
+        """That of this process's own worker."""
+        self.encryption_of: Callable[[str], Encryption | None] = lambda worker: encryption
+        self.requires_encryption = encryption is not None
+        """Whether this process refuses to call a worker that does not encrypt."""
         self.tunnel: Final = tunnel
         self._router = Router()
         self._app = app
@@ -312,6 +336,9 @@ class Peers:
         self._idle_ticks = 0
         self._ticker = deadlines.loop.call_later(TICK_SECONDS, self._tick)
 
+    def _start_check(self, check: Coroutine[Any, Any, None]) -> None:
+        self._checking.append(self._deadlines.loop.create_task(check))
+
     def _pause_ticks(self) -> None:
         self._ticker.cancel()
         for peer in self._peers.values():
@@ -339,7 +366,7 @@ class Peers:
             if peer.is_silent and peer.silent_ticks % PING_TICKS == 0:  # sooner than TCP repeats a lost SYN
                 self.by_worker.pop(peer.name, None)
                 if not peer.is_tunneled:  # the tunnel detects lost packets itself, so reconnecting would not help
-                    self._checking.append(self._deadlines.loop.create_task(self._replace_if_stuck(peer)))
+                    self._start_check(self._replace_if_stuck(peer))
         for peer in self._replaced:
             if not peer.is_in_use and peer.channel is not None:
                 peer.channel.close()
@@ -413,6 +440,12 @@ class Peers:
             task.exception()  # marks the error as retrieved; the callers that wait raise it
 
     async def _open(self, name: str, route: str) -> Peer:
+        if self._vetting is not None and split_route(route)[0] != NO_ADDRESS:
+            self._checking_stamps.add(route)
+            try:
+                await self._vetting.prepare()
+            finally:
+                self._checking_stamps.discard(route)
         attempt = await self._reach(name, route)
         peer = attempt.peer
         peer.channel = await self._answer_greeting(attempt, self._caller_ids.get(route, self._id))
@@ -423,7 +456,7 @@ class Peers:
             peer.suspension_count = self.tunnel.count_suspensions()
             self.tunnel.log_use(f"this process reaches no port of the worker {_describe(name, route)}")
             if peer.address != NO_ADDRESS:
-                self._checking.append(self._deadlines.loop.create_task(self._retry_direct_connection(peer)))
+                self._start_check(self._retry_direct_connection(peer))
         return peer
 
     async def _retry_direct_connection(self, tunneled: Peer) -> None:
@@ -495,7 +528,7 @@ class Peers:
             peer.lost()
 
         peer = Peer(name, route, self._deadlines, is_tunneled=tunnel is not None)
-        return _ConnectionAttempt(peer, tunnel, self.encryption, self._budget, opened, closed)
+        return _ConnectionAttempt(peer, tunnel, self.encryption_of(name), self._budget, opened, closed)
 
     async def _answer_greeting(self, attempt: _ConnectionAttempt, caller: bytes) -> Connection:
         """Answer the greeting of a worker. ``caller`` is empty for a probe. Raises Unreachable."""
@@ -513,25 +546,25 @@ class Peers:
             raise refusal
         connection.trusted = True
         proof = compute_proof(self._secret, challenge.nonce, self._app)
-        # Skip the check for a probe, which sends no requests, and for the tunnel, which leads only to workers that use
+        # Skip the checks for a probe, which sends no requests, and for the tunnel, which leads only to workers that use
         # the same database.
-        checker = self._checker if caller and not peer.is_tunneled else None
-        wants_stamp = checker is not None and checker.needs_check(peer.name, challenge.stamp)
+        vetting = self._vetting if caller and not peer.is_tunneled else None
+        wants_stamp = vetting is not None and vetting.wants_stamp(peer.name, challenge.stamp)
         connection.greet(Hello(self._app, self._name, proof, caller, next(self._numbers), wants_stamp))
-        if checker is not None:
+        if vetting is not None:
+            peer.channel = connection
             try:
-                await self._check_stamp(checker, peer, challenge.stamp, wants_stamp)
+                await self._check_cluster(vetting, peer, challenge.stamp, wants_stamp)
             except BaseException:
                 connection.close()
                 raise
         return connection
 
-    async def _check_stamp(self, checker: StampChecker, peer: Peer, stamp: bytes, was_asked: bool) -> None:
+    async def _check_cluster(self, vetting: Vetting, peer: Peer, stamp: bytes, has_asked: bool) -> None:
         """Raise Unreachable unless a worker uses the cluster of this process."""
-        answer = peer.stamp_answer if was_asked else None
         self._checking_stamps.add(peer.route)
         try:
-            has_passed = await asyncio.wait_for(checker.verify(peer.name, stamp, answer), STAMP_CHECK_SECONDS)
+            has_passed = await asyncio.wait_for(vetting.check(peer, stamp, has_asked=has_asked), STAMP_CHECK_SECONDS)
         except (TimeoutError, QuorateError) as error:
             why = str(error) or f"no answer within {STAMP_CHECK_SECONDS:g} s"
             raise StampUnavailable(

@@ -7,6 +7,7 @@ import hmac
 import os
 import socket
 import ssl
+import weakref
 from collections.abc import Callable
 from typing import Final, Protocol, final
 
@@ -28,8 +29,9 @@ GOODBYE_SECONDS: Final = 5.0
 class Receiver(Protocol):
     """Handles the messages of one connection."""
 
-    def receive(self, messages: list[Message]) -> None:
-        """Handle messages of the peer."""
+    @property
+    def receive(self) -> Callable[[list[Message]], None]:
+        """The function that handles messages of the peer."""
 
     def leave(self) -> None:
         """Answer every call that has started, and start no other."""
@@ -55,6 +57,7 @@ class Server:
         self._listener = Listener(self._accept, self._budget.log_refusal)
         self._opening: dict[asyncio.Task[None], tuple[Visitor, Connection]] = {}
         """Sockets that are getting their transports, which includes the TLS handshake."""
+        self._tunneled: weakref.WeakSet[socket.socket] = weakref.WeakSet()
         self._connections: dict[Connection, Receiver] = {}
         self._latest: dict[bytes, tuple[int, Connection]] = {}
         """The open connection of each caller, with its number."""
@@ -77,6 +80,7 @@ class Server:
     def adopt(self, connected: socket.socket, peer: str) -> None:
         """Serve a connection that has arrived through the tunnel."""
         if self._disconnected is None:
+            self._tunneled.add(connected)
             self._listener.adopt(connected, peer)
         else:
             connected.close()
@@ -163,6 +167,7 @@ class Server:
             receiver.close()
 
         connection = Connection(greeted, received, closed, opened, self._budget)
+        connection.is_tunneled = visitor.socket in self._tunneled
         receiver = self._new_receiver(connection)
         return connection
 

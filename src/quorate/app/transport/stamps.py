@@ -10,11 +10,11 @@ so the caller needs only read access.
 A stamp is the random id of one ``app.run()``, followed by a number. A higher number also serves the callers that wait
 for a lower one, so a worker needs only one row, and concurrent callers share a write.
 
-A caller that has seen the worker open or renew its session needs no stamp, because that is such a write too. Otherwise
-a fleet would need a commit for each pair of its workers.
+A caller that has seen the worker open or renew its session needs no stamp, because that is such a write too. Nor does
+a caller that has written itself; see ``tokens.py``.
 
-A full cluster may have no room for a stamp, but callers must still be able to read and delete. The worker is then
-accepted unless it is known to use another copy, and is checked again at the next connection.
+If a full cluster has no room for a stamp, the caller has to write instead. If its own cluster is full too, it may read
+without any proof, but change nothing.
 """
 
 from __future__ import annotations
@@ -121,8 +121,8 @@ class StampChecker:
         until = self._refused_until.get(stamp[:ID_BYTES], 0.0)
         return bool(stamp) and until is not None and until <= time.monotonic()
 
-    async def verify(self, name: str, stamp: bytes, answer: Awaitable[Message | QuorateError] | None) -> bool:
-        """Return whether a worker uses this cluster. Raises QuorateError.
+    async def verify(self, name: str, stamp: bytes, answer: Awaitable[Message | QuorateError] | None) -> bool | None:
+        """Return whether a worker uses this cluster, or None if it has no room for its stamp. Raises QuorateError.
 
         ``answer`` is the worker's answer to the request to write its stamp, or None if there was no such request.
         """
@@ -134,7 +134,7 @@ class StampChecker:
             if not isinstance(reply, Reply):
                 raise Unreachable(reply.message if isinstance(reply, Failure) else str(reply))
             if (writer := msgspec.msgpack.decode(reply.value, type=str | None)) is None:
-                return id not in self._refused_until and not await self._source.is_copied(name)
+                return False if id in self._refused_until or await self._source.is_copied(name) else None
             stored = await self._source.read(writer)
             self._remember(id, has_passed=stored.startswith(id) and stored >= stamp)
         return self._refused_until.get(id, 0.0) is None

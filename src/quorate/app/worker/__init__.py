@@ -10,6 +10,7 @@
     runs.py        workflows, tasks, and their child processes
     monitoring.py  health checks and metrics
     listener.py    the port or tunnel through which calls arrive
+    gate.py        what a caller may send before it has proved its right to write
     joining.py     the worker's entry in the app's table, and its session
     stopping.py    how long it waits for its attempts when it leaves
 

@@ -47,6 +47,7 @@ def describe_worker(
         process=runs.process,
         id=process_id(listener.stamper.id),
         machine="" if setup.peers.tunnel is None else listener.signs.machine,
+        digest="" if setup.peers.prover is None else setup.peers.prover.digest,
     )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Iterator
 from types import FunctionType
 from typing import Any, Final, final
@@ -12,37 +11,58 @@ from quorate.app.core.records.routes import NO_ADDRESS
 from quorate.app.core.records.wire import End, HandOver, SendAnswer
 from quorate.app.model.component import Component
 from quorate.app.model.members import members_of
+from quorate.app.placement.certificates import Certificates
 from quorate.app.placement.membership import Membership
 from quorate.app.placement.tunnels import is_sweeper, new_tunnel_service
+from quorate.app.placement.writers import Writers
 from quorate.app.runtime.endpoint import Endpoint, Recipients, RemoteEndpoint
 from quorate.app.runtime.topics import Topics
 from quorate.app.runtime.watchdog import Watchdog
 from quorate.app.stores.binding import Binding
-from quorate.app.transport.addresses import advertised_address, choose_addresses, wants_port
+from quorate.app.transport.addresses import advertised_address, choose_addresses, is_loopback, wants_port
+from quorate.app.transport.connection import Connection
 from quorate.app.transport.life_signs import LifeSigns
 from quorate.app.transport.peers import Peer
 from quorate.app.transport.server import Server
 from quorate.app.transport.stamps import Stamper
 from quorate.app.tunnel.signs import CombinedLifeSigns
 from quorate.app.worker.components import WorkerComponents
+from quorate.app.worker.gate import Gate
 from quorate.app.worker.setup import Blueprint, WorkerSetup
 from quorate.app.workflows.replay.program import programs_of
 from quorate.errors import SessionLost
 
-__all__ = ["WorkerListener"]
+__all__ = ["WorkerListener", "new_listener"]
+
+
+async def new_listener(
+    setup: WorkerSetup, components: WorkerComponents, binding: Binding, certificates: Certificates
+) -> WorkerListener:
+    """Choose the worker's addresses and its encryption, and return a listener that has not started yet."""
+    options, addresses = setup.options, None
+    if wants_port(options.listen, options.advertise, has_tunnel=setup.peers.tunnel is not None):
+        addresses = await choose_addresses(setup.target, options.listen, options.advertise)
+    is_local = addresses is not None and all(map(is_loopback, filter(None, addresses)))
+    # Nodes without a secret would give the certificate, like all state, to anyone who asks.
+    if setup.app.encrypt is None and not is_local and setup.client.capabilities.service != "quorate":
+        setup.peers.encryption = await certificates.load()
+    return WorkerListener(setup, components, binding, addresses)
 
 
 @final
 class WorkerListener:
-    """How other processes reach this worker."""
+    """How other processes reach this worker. ``addresses`` are where it listens and what it advertises, or None."""
 
-    def __init__(self, setup: WorkerSetup, components: WorkerComponents, binding: Binding) -> None:
+    def __init__(
+        self, setup: WorkerSetup, components: WorkerComponents, binding: Binding,
+        addresses: tuple[str, str | None] | None,
+    ) -> None:  # fmt: skip
         options, tunnel = setup.options, setup.peers.tunnel
-        self._setup, self._components = setup, components
+        self._setup, self._components, self._addresses = setup, components, addresses
         self.membership: Membership | None = None
         """None at first, because a worker listens before it joins."""
         self.stamper: Final = Stamper(self._write_stamp, tunnel and tunnel.stamp_id)
-        self.has_port: Final = wants_port(options.listen, options.advertise, has_tunnel=tunnel is not None)
+        self.has_port: Final = addresses is not None
         self._tunnel_service = tunnel and new_tunnel_service(tunnel, setup.client, binding)
         is_forwarded = bool(options.advertise) or not self.has_port
         self.signs: Final = LifeSigns(setup.target, setup.peers.encryption, is_forwarded=is_forwarded)
@@ -64,11 +84,17 @@ class WorkerListener:
         self.watchdog.threads = setup.runtime.threads.activity
         self._recipients = Recipients(components.host, self.topics, handler.receive, self._take_over)
 
-        accept = functools.partial(RemoteEndpoint, self._recipients, self.watchdog)
+        writers = Writers(setup.client, setup.watcher.table)
+        await writers.create_spare_row()
+
+        def accept(connection: Connection) -> Gate:
+            endpoint = RemoteEndpoint(self._recipients, self.watchdog, connection)
+            return Gate(connection, endpoint, writers, components.host.definitions)
+
         server = Server(setup.app.name, secret, accept, setup.peers.encryption, self.stamper)
         self._address, advertise = NO_ADDRESS, None
-        if self.has_port:
-            listen, advertise = await choose_addresses(setup.target, setup.options.listen, setup.options.advertise)
+        if self._addresses is not None:
+            listen, advertise = self._addresses
             self._address = await server.start(listen)
         setup.stack.push_async_callback(server.stop)
         if self._tunnel_service is not None:

@@ -23,13 +23,13 @@ ENCODING_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 _CLASSES: Final[dict[str, type[QuorateError]]] = {
     name: getattr(errors, name)
     for name in (
-        "CallCycle", "ConfigError", "Indeterminate", "InvalidArgument", "LimitExceeded", "Moved", "Overloaded",
-        "Rejected", "RequestTimeout", "Unreachable", "Unsupported",
+        "AccessDenied", "CallCycle", "ConfigError", "Indeterminate", "InvalidArgument", "LimitExceeded", "Moved",
+        "Overloaded", "Rejected", "RequestTimeout", "Unreachable", "Unsupported",
     )
 }  # fmt: skip
 """The classes that travel under their own names."""
 _NAMES: Final[dict[type, str]] = {cls: name for name, cls in _CLASSES.items()} | {
-    errors.AccessDenied: "Rejected",
+    errors.AccessDenied: "Rejected",  # the worker lacks a right, not the caller
     errors.NotHappened: "Unreachable",  # the store is unavailable, and the caller tries again
     QuorateError: "Indeterminate",
 }
