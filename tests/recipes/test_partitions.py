@@ -10,6 +10,7 @@ import pickle
 import threading
 import time
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,6 +18,7 @@ import pytest
 import quorate
 import quorate.aio
 from polling import until
+from quorate.backends import reply
 from quorate.client.flow import run
 from quorate.errors import InvalidArgument, LockLost, Rejected
 from quorate.recipes.partitioning.inspection import partition_names, partitions_status
@@ -401,3 +403,21 @@ def test_end_of_the_event_loop_ends_the_member(threads: quorate.Client, caplog: 
     asyncio.run(main())
     assert [row.key for row in threads.range(prefix=HOME)] == [HOME.encode() + b"live/plan"]
     assert not caplog.records
+
+
+def test_thread_that_waits_for_its_stop_does_not_poll(threads: quorate.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    looks: list[int] = []
+    monkeypatch.setattr(reply, "SIGNAL_SECONDS", 0.001)
+    monkeypatch.setattr(
+        reply, "time", SimpleNamespace(monotonic=lambda: looks.append(threading.get_ident()) or time.monotonic())
+    )
+    counts = []
+
+    def consume(partition: quorate.Partition) -> None:
+        counts.append((partition.wait(0.1), looks.count(threading.get_ident())))
+
+    with threads.partitions("orders", 1, consume):
+        until(lambda: counts)
+    ((is_stopping, count),) = counts
+    assert not is_stopping
+    assert count < 12

@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
+from quorate._process.inherited import is_main_thread
 from quorate.client.flow import Flow, Pause, Step
 from quorate.client.reporting.exits import hide_locals_in_record
 from quorate.engine.slot import Slot
@@ -26,8 +27,8 @@ __all__ = ["Reply", "carry", "failed", "no_pause", "settled"]
 
 
 SIGNAL_SECONDS: Final = 0.2
-"""The longest single wait on a Python lock. Such a wait misses a signal that reaches another thread, or arrives just
-before the wait. Without the GIL, that happens to many signals on a busy machine."""
+"""The main thread's longest wait on a Python lock. Such a wait misses a signal that reaches another thread, or arrives
+just before the wait. Without the GIL, that happens to many signals on a busy machine."""
 
 _log = logging.getLogger("quorate.backends")
 _log.addFilter(hide_locals_in_record)  # for all modules that use this logger
@@ -109,9 +110,12 @@ class Reply[T]:
         return value
 
     def _pass_gate(self, until: float) -> bool:
-        while not self._gate.acquire(timeout=min(max(until - time.monotonic(), 0.0), SIGNAL_SECONDS)):
+        longest = SIGNAL_SECONDS
+        while not self._gate.acquire(timeout=min(max(until - time.monotonic(), 0.0), longest)):
             if time.monotonic() >= until:
                 return False
+            if not is_main_thread():  # no other thread handles signals, and thousands of them may wait
+                longest = _thread.TIMEOUT_MAX
         self._gate.release()  # for the next waiting thread
         return True
 
