@@ -36,6 +36,7 @@ COMMANDS: Final[dict[str, tuple[str, str, str]]] = {
     "limits": ("quorate.cli.commands.limits", "limits", "Show or change the limits of the store."),
     "lock": ("quorate.cli.commands.lock", "lock", "Run a command while holding a lock, like flock(1)."),
     "members": ("quorate.cli.commands.members", "members", "List and change the members of the cluster."),
+    "partitions": ("quorate.cli.commands.partitions", "partitions", "Show which process owns each partition."),
     "put": ("quorate.cli.commands.keys", "put", "Set a key."),
     "range": ("quorate.cli.commands.keys", "range_", "List keys."),
     "recover": ("quorate.cli.commands.recover", "recover", "Create a new cluster from one surviving node."),
