@@ -8,7 +8,7 @@ FROM python:3.15-slim
 ENV PATH=/opt/quorate/bin:$PATH PYTHONUNBUFFERED=1
 RUN --mount=from=build,source=/wheels,target=/wheels \
     python3 -m venv /opt/quorate \
-    && pip install --no-cache-dir "$(echo /wheels/*.whl)[app-tls,console,metrics,postgres,pydantic]"
+    && pip install --no-cache-dir "$(echo /wheels/*.whl)[app,console,metrics,postgres,pydantic]"
 # Create the mount points here, because a new volume inherits their owner.
 RUN useradd --no-log-init --create-home --uid 10001 quorate \
     && install -d -o quorate -g quorate /data /secrets/cluster /secrets/auction /secrets/console
