@@ -8,7 +8,7 @@ import itertools
 import math
 import operator
 
-from quorate.errors import CallFailed, Compacted, Indeterminate, NotHappened, RequestTimeout
+from quorate.errors import CallFailed, Compacted, Indeterminate, NotHappened, RequestTimeout, StepFailed
 from simulator.laws.judge import Violation
 
 LAW = "readers"
@@ -18,7 +18,9 @@ def check(judge):
     for request in judge.requests:
         if request.action == "read":
             yield from _check_reader(judge, request)
-        has_failed = isinstance(request.error, (Indeterminate, NotHappened)) or type(request.error) is CallFailed
+        has_failed = isinstance(request.error, (Indeterminate, NotHappened)) or (
+            isinstance(request.error, CallFailed) and not isinstance(request.error, StepFailed)
+        )
         if request.action in ("read", "result") and has_failed:
             has_timed_out = request.ended - request.began >= (request.options.get("timeout") or math.inf) - 0.05
             # Reading a run's output may fail during a fault, but result() has to keep waiting.

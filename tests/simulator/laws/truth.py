@@ -121,7 +121,9 @@ def _rule_broken_by_run_request(judge, request):
         return "a start is refused only for another input"
     if request.action == "signal" and isinstance(error, InvalidArgument):
         return "a signal is not refused for the key of another"
-    is_refusal = isinstance(error, (NotHappened, InvalidArgument)) or type(error) is CallFailed
+    is_refusal = isinstance(error, (NotHappened, InvalidArgument)) or (
+        isinstance(error, CallFailed) and not isinstance(error, StepFailed)
+    )
     if is_refusal and request.action in ("start", "signal"):
         is_stored = request.token in judge.store_history.token_stored_at and _has_unique_token(judge, request)
         return is_stored and "NotHappened means that nothing is stored"
