@@ -191,9 +191,9 @@ class Invalidations:
             rows += members.rows
         own = self._lease.member_prefix
         missing = {row.key for row in rows if not row.key.startswith(own) and not has_confirmed(row.value)}
-        quiet_at = time.monotonic() + POLL_SECONDS
-        while missing and (seconds := quiet_at - time.monotonic()) > 0:
-            page = yield from wait_for_events(self._context, start, end, revision, seconds)
+        read_again_at = time.monotonic() + POLL_SECONDS
+        while missing and time.monotonic() < read_again_at:
+            page = yield from wait_for_events(self._context, start, end, revision, POLL_SECONDS)
             if page is None or page.compacted:
                 return False
             revision = max(revision, page.complete)
