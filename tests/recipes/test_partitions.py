@@ -138,11 +138,11 @@ def test_function_that_ignores_stopping_is_left_behind_and_cannot_commit(
         assert not former.partition.held
         gate.set()
         until(lambda: not [call for call in consumers.running if call.member == "a"])
+        assert client.get(HOME + "checkpoint/1") is None
     assert former.was_canceled == consumers.is_asyncio
     assert [str(error) for error in errors] == [
         "this process does not own partition 1 of 'orders' any more: its function did not return within 0.05 s"
     ]
-    assert client.get(HOME + "checkpoint/1") is None
     assert "has not returned within 0.05 s" in caplog.text
 
 

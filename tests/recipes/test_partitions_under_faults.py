@@ -73,7 +73,8 @@ def test_commit_without_its_token_is_caught(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_owner_that_does_not_read_the_checkpoint_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tenure.Tenure, "load", lambda self, parts: setattr(self, "_is_loaded", True))
+    begin = tenure.Tenure.begin
+    monkeypatch.setattr(tenure.Tenure, "begin", lambda self, parts: begin(self, [None]))
     expect_breach("law 1: .* begins at")
 
 

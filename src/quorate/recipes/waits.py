@@ -35,17 +35,17 @@ class Waits:
     def until(self, condition: Callable[[], object], timeout: float = math.inf) -> Flow[bool]:
         """Wait until the condition holds, and return True. Return False after ``timeout`` seconds."""
         deadline = time.monotonic() + timeout
-        while True:
-            left = deadline - time.monotonic()
+        while not condition():
+            if (left := deadline - time.monotonic()) <= 0:
+                return False
             wait: Reply[None] = Reply(left)
             try:
-                self._waits.add(wait)  # before the check, so that no change is missed
-                if condition():
-                    return True
-                if left <= 0:
-                    return False
+                self._waits.add(wait)
+                if condition():  # again, because a wake-up before the line above was missed
+                    break
                 with contextlib.suppress(RequestTimeout):
                     yield wait
             finally:
                 self._waits.discard(wait)
                 wait.set(None)  # removes the timer of a canceled task
+        return True

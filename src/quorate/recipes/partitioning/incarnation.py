@@ -76,7 +76,7 @@ class Incarnation:
         if self._must_leave() or (table.revision >= self._joined and not is_registered):
             self._is_leaving = True
         is_held = session.held()
-        for number, tenure in self.tenures.items():
+        for number, tenure in list(self.tenures.items()):
             claim = table.claims.get(number)
             if not is_held:
                 tenure.revoke(session.loss or "its lease was lost")
@@ -84,6 +84,9 @@ class Incarnation:
                 tenure.revoke("its claim was deleted")
             elif self._is_leaving or (table.plan.seats and table.plan.owners[number] != self._options.name):
                 tenure.stop()
+            else:
+                continue
+            tenure.advance()
         self._notify()
 
     def run(self) -> Flow[None]:
@@ -108,8 +111,9 @@ class Incarnation:
                 tenure.revoke(self.session.loss or "its client was closed")
 
     def _notify(self) -> None:
-        self._has_news = True
-        self._waits.wake()
+        if not self._has_news:
+            self._has_news = True
+            self._waits.wake()
 
     def _write_next(self) -> Flow[float]:
         """Make the most urgent write, if there is one. Return the seconds until the next one, unless news come."""
@@ -186,19 +190,17 @@ class Incarnation:
         if not outcome.succeeded:
             return False
         for position, number in enumerate(numbers):
-            tenure = self.tenures[number] = Tenure(table, self._options, self.session, number, outcome.revision)
-            tenure.load(outcome.parts[position : position + 1])
-            table.context.backend.background.start(self._serve(tenure))
+            tenure = self.tenures[number] = Tenure(
+                table, self._options, self.session, number, outcome.revision, self._end
+            )
+            tenure.begin(outcome.parts[position : position + 1])
         self.review()
         return True
 
-    def _serve(self, tenure: Tenure) -> Flow[None]:
-        try:
-            yield from tenure.run()
-        finally:
-            del self.tenures[tenure.number]
-            self._unreleased[tenure.number] = tenure.token
-            self._notify()
+    def _end(self, tenure: Tenure) -> None:
+        del self.tenures[tenure.number]
+        self._unreleased[tenure.number] = tenure.token
+        self._notify()
 
     def _release(self, tokens: dict[int, int]) -> Flow[None]:
         """Delete claims. If that is refused, or they may not exist, find out which ones this session has."""

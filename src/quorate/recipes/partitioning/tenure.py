@@ -1,26 +1,31 @@
 """One partition in one member, from its claim until it may be released. ::
 
-    claimed ──► calling ──raises──► pausing ──checkpoint read again──► calling
-                   │ returns           │
-                   ▼                   │
-                 resting               │        stop(), from any of the three: the call gets ``stop_seconds``
-                   │                   │        revoke(): the call is canceled at once
-                   ▼                   ▼
-                 over: the member releases the claim
+    LOADING ──checkpoint is read──► CALLING ──returns──► RESTING
+       ▲                            │     │
+       └──────── PAUSING ◄──raises──┘     │ stop()
+                                          ▼
+                                       STOPPING ──stop_seconds, or revoke()──► CANCELING
+                                          │ the call ends                         │ it ends, or is left behind
+                                          ▼                                       │
+                                         OVER ◄───────────────────────────────────┘
 
-The states are the places at which :meth:`Tenure.run` waits.
+In the states without a call, stop() and revoke() lead to OVER at once. A tenure has no flow of its own, because
+hundreds of them may move together, and each wait of a flow would delay all of them.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from enum import Enum
 from typing import Any, Final, NamedTuple, Protocol, final
 
 from quorate.backends.reply import Reply
 from quorate.client.backend import ClientSession
+from quorate.client.background import BackgroundTask
 from quorate.client.flow import Flow
 from quorate.errors import InvalidArgument, LockLost, QuorateError, SessionLost
 from quorate.recipes.claims import has_token
@@ -39,6 +44,18 @@ PAUSE_SECONDS_MAX: Final = 30.0
 """The pause after a failed call doubles up to this. A call that lasts as long resets it."""
 
 _log = logging.getLogger("quorate.recipes")
+
+
+class State(Enum):
+    """See the diagram above."""
+
+    LOADING = "loading"
+    CALLING = "calling"
+    PAUSING = "pausing"
+    RESTING = "resting"
+    STOPPING = "stopping"
+    CANCELING = "canceling"
+    OVER = "over"
 
 
 class Call(NamedTuple):
@@ -78,9 +95,17 @@ class MemberOptions:
 
 @final
 class Tenure:
-    """The ownership of one partition under one token."""
+    """The ownership of one partition under one token. ``on_over`` is called when its claim may be released."""
 
-    def __init__(self, table: Table, options: MemberOptions, session: ClientSession, number: int, token: int) -> None:
+    def __init__(
+        self,
+        table: Table,
+        options: MemberOptions,
+        session: ClientSession,
+        number: int,
+        token: int,
+        on_over: Callable[[Tenure], None],
+    ) -> None:
         self.number: Final = number
         self.token: Final = token
         self.label: Final = f"partition {number} of {table.name}"
@@ -90,8 +115,13 @@ class Tenure:
         self._table = table
         self._options = options
         self._session = session
+        self._background = table.context.backend.background
+        self._on_over = on_over
+        self._state = State.LOADING
+        self._timer: BackgroundTask | None = None  # ends the state
         self._is_stopping = False
-        self._is_loaded = False  # `checkpoint` is the stored one
+        self._called_at = 0.0
+        self._pause_seconds = PAUSE_SECONDS_MIN
         self._committed_at = 0  # the revision of `checkpoint`, if it was committed here
         self._call: Call | None = None
         self.handle: Final = options.function.handle(self)
@@ -107,16 +137,16 @@ class Tenure:
         return self._is_stopping or not self._session.held()
 
     def stop(self) -> None:
-        """Ask the function to return."""
+        """Ask the function to return. :meth:`advance` has to follow."""
         if not self._is_stopping:
             self._is_stopping = True
             self.waits.wake()
 
     def revoke(self, reason: str) -> None:
-        """End the ownership at once, and cancel the function."""
+        """End the ownership at once, and cancel the function. :meth:`advance` has to follow."""
         if self.end is None:
             self._is_stopping, self.end = True, reason
-            if self._call is not None:
+            if self._call is not None and not self._call.ended.done:
                 self._call.cancel()
             self.waits.wake()
 
@@ -148,64 +178,102 @@ class Tenure:
             raise LockLost(f"this process does not own {self.label} any more: {lost}", outcome=lost.outcome) from None
         if not outcome.succeeded:
             self.revoke("its claim was deleted")
+            self._advance_soon()
             raise LockLost(f"this process does not own {self.label} any more: {self.end}")
         return outcome
 
+    def _advance_soon(self, _: object = None) -> None:
+        with contextlib.suppress(QuorateError):  # the client is closed, which has ended the tenure
+            self._background.call(self.advance)
+
     # In the background of the client
 
-    def load(self, parts: list[Any]) -> None:
-        """Take the checkpoint from the result of a get. That is missing or False if the answer had no room for it."""
+    def begin(self, parts: list[Any]) -> None:
+        """Call the function with the checkpoint in the result of a get. Read it if the answer had no room for it."""
         match parts:
             case [None]:
-                self.checkpoint, self._is_loaded = None, True
+                self.checkpoint = None
             case [KeyValue() as row]:
-                self.checkpoint, self._is_loaded = row.value, True
+                self.checkpoint = row.value
+            case _:
+                self._load()
+                return
+        backend, session, holder = self._table.context.backend, self._session, object()
+        occupy(session, holder)
+        self._enter(State.CALLING)
+        self._called_at = time.monotonic()
+        self._call = self._options.function.start(self)
+        self._call.ended.then(lambda _: vacate(backend, session, holder))
+        self._call.ended.then(self._advance_soon)
 
-    def run(self) -> Flow[None]:
-        """Call the function, and again after each failure. Return when the claim may be released."""
-        pause = PAUSE_SECONDS_MIN
-        try:
-            while not self.is_stopping():
-                began = time.monotonic()
-                if (self._is_loaded or (yield from self._read_checkpoint())) and (yield from self._call_function()):
-                    yield from self.waits.until(self.is_stopping)
-                    break
-                self._is_loaded = False  # a commit that has raised may have been applied
-                if time.monotonic() - began >= PAUSE_SECONDS_MAX:
-                    pause = PAUSE_SECONDS_MIN
-                yield from self.waits.until(self.is_stopping, pause)
-                pause = min(2 * pause, PAUSE_SECONDS_MAX)
-        finally:
-            self.revoke("it was handed over" if self._session.held() else "its lease was lost")
+    def advance(self) -> None:
+        """React to :meth:`stop`, :meth:`revoke` or the end of the call."""
+        call = self._call
+        if self._state is State.OVER:
+            return
+        if not self.is_stopping():
+            if self._state is State.CALLING and call is not None and call.ended.done:
+                if call.ended.wait():
+                    self._enter(State.RESTING)
+                else:
+                    self._pause()
+        elif call is None or call.ended.done:
+            self._finish()
+        elif not self.held():
+            self._cancel("its lease was lost")
+        elif self._state is State.CALLING:
+            self._enter(State.STOPPING, (self._options.stop_seconds, self._give_up))
 
-    def _read_checkpoint(self) -> Flow[bool]:
+    def _enter(self, state: State, timer: tuple[float, Callable[[], None]] | None = None) -> None:
+        """Change the state. ``timer`` says how long it lasts at most, and what happens then."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._state = state
+        self._timer = timer and self._background.at(time.monotonic() + timer[0], timer[1])
+
+    def _pause(self) -> None:
+        if self._state is State.CALLING and time.monotonic() - self._called_at >= PAUSE_SECONDS_MAX:
+            self._pause_seconds = PAUSE_SECONDS_MIN
+        self._enter(State.PAUSING, (self._pause_seconds, self._load))
+        self._pause_seconds = min(2 * self._pause_seconds, PAUSE_SECONDS_MAX)
+
+    def _load(self) -> None:
+        """Read the checkpoint. A failed call needs that too, because a commit that raised may have been applied."""
+        self._enter(State.LOADING)
+        self._background.start(self._read_checkpoint())
+
+    def _read_checkpoint(self) -> Flow[None]:
         get = commands.do_get(self._table.checkpoint_key(self.number))
         try:
-            self.load((yield from self._as_owner(get, self._table.context.timeout)).parts)
+            parts = (yield from self._as_owner(get, self._table.context.timeout)).parts
         except QuorateError as error:
-            if not self.is_stopping():
-                _log.warning("cannot read the checkpoint of %s, and will keep trying: %s", self.label, error)
-        return self._is_loaded
+            parts, reason = [], str(error)
+        else:
+            reason = "it is larger than the cluster's limit RESULT_BYTES"
+        if self.is_stopping():
+            self.advance()
+        elif parts and parts[0] is not False:
+            self.begin(parts)
+        else:
+            _log.warning("cannot read the checkpoint of %s, and will keep trying: %s", self.label, reason)
+            self._pause()
 
-    def _call_function(self) -> Flow[bool]:
-        """Make one call, and return whether it has returned. A call that ignores ``stop_seconds`` is left behind."""
-        options, backend, session, holder = self._options, self._table.context.backend, self._session, object()
-        occupy(session, holder)
-        self._call = call = options.function.start(self)
-        call.ended.then(lambda _: vacate(backend, session, holder))
-        call.ended.then(self.waits.wake)
-        yield from self.waits.until(lambda: call.ended.done or self.is_stopping())
-        if not (yield from self.waits.until(lambda: call.ended.done or not self.held(), options.stop_seconds)):
-            _log.warning(
-                "the function of %s has not returned within %g s, and the partition moves anyway: check `stopping` "
-                "more often, or raise stop_seconds",
-                self.label,
-                options.stop_seconds,
-            )
-            self.revoke(f"its function did not return within {options.stop_seconds:g} s")
-        if not call.ended.done:
-            self.revoke("its lease was lost")
-            yield from self.waits.until(lambda: call.ended.done, options.function.cancel_seconds)
-            return False
-        self._call = None
-        return call.ended.wait()
+    def _give_up(self) -> None:
+        seconds = self._options.stop_seconds
+        _log.warning(
+            "the function of %s has not returned within %g s, and the partition moves anyway: check `stopping` more "
+            "often, or raise stop_seconds",
+            self.label,
+            seconds,
+        )
+        self._cancel(f"its function did not return within {seconds:g} s")
+
+    def _cancel(self, reason: str) -> None:
+        if self._state is not State.CANCELING:
+            self._enter(State.CANCELING, (self._options.function.cancel_seconds, self._finish))
+            self.revoke(reason)
+
+    def _finish(self) -> None:
+        self._enter(State.OVER)
+        self.revoke("it was handed over" if self._session.held() else "its lease was lost")
+        self._on_over(self)
