@@ -48,6 +48,23 @@ static view take_name(cursor *input, uint32_t least, uint32_t most) {
 /* Return 0 if the input was valid and was read completely, else -1. */
 static int ended(const cursor *input) { return input->ok && input->left == 0 ? 0 : -1; }
 
+/* Read a count and so many keys, and return the bytes of the keys. */
+static view take_keys(cursor *input) {
+    const uint8_t *size = take(input, 2);
+    const uint32_t count = size ? load_le16(size) : 0;
+    const uint8_t *first = input->at;
+    if (count == 0 || count > QUERY_KEYS_MAX) input->ok = 0;
+    for (uint32_t i = 0; i < count && input->ok; i++) take_name(input, 0, KEY_BYTES_MAX);
+    return (view){first, (uint32_t)(input->at - first)};
+}
+
+int request_next_key(view *keys, view *key) {
+    cursor input = {keys->bytes, keys->length, 1};
+    *key = take_name(&input, 0, KEY_BYTES_MAX);
+    *keys = (view){input.at, (uint32_t)input.left};
+    return input.ok;
+}
+
 int request_query(const void *bytes, size_t length, query *out) {
     cursor input = {bytes, length, 1};
     memset(out, 0, sizeof *out);
@@ -57,6 +74,7 @@ int request_query(const void *bytes, size_t length, query *out) {
     if (out->local > 1) return -1;
     switch (out->what) {
     case QUERY_KEY: out->start = take_name(&input, 0, KEY_BYTES_MAX); break;
+    case QUERY_KEYS: out->keys = take_keys(&input); break;
     case QUERY_RANGE:
         out->limit = take_u32(&input);
         out->keys_only = take_u8(&input);

@@ -28,8 +28,11 @@ enum query_what {
     QUERY_PERMIT_NAMES = 9,
     QUERY_DIGEST = 10, /* u64 index: begins or continues the hash of the store at that index */
     /* U32 limit, start, end: when the first keys of the range expire. */
-    QUERY_EXPIRIES = 11
+    QUERY_EXPIRIES = 11,
+    QUERY_KEYS = 12 /* u16 count (1 to QUERY_KEYS_MAX), keys; answered like so many QUERY_KEY, at one revision */
 };
+
+enum { QUERY_KEYS_MAX = 10000 };
 
 enum { WATCH_SPACES_ALL = 3, CLIENT_HELLO_VERSION = 1, CLIENT_NONCE = 16, CLUSTER_ID = 16, ASK_HEAD = 13 };
 
@@ -38,6 +41,7 @@ typedef struct query {
     uint64_t min_revision; /* the node answers a local query only after it has applied this revision */
     uint64_t session, acquisition, offset, index;
     view start, end; /* start also holds the key or the name */
+    view keys;       /* of QUERY_KEYS: for request_next_key */
     uint32_t limit, bytes_most;
     uint8_t local, what, keys_only;
 } query;
@@ -78,6 +82,9 @@ int request_query(const void *bytes, size_t length, query *out);
 int request_watch(const void *bytes, size_t length, watch_request *out);
 int request_await(const void *bytes, size_t length, await_request *out);
 int request_ask(const void *bytes, size_t length, ask_frame *out);
+
+/* Take the first key from the `keys` of a decoded query. Returns 0 if there is none left. */
+int request_next_key(view *keys, view *key);
 
 /* Decode the first message of a client. Returns 0, or -1 if the bytes are not one, or 1 if its version is newer; only
  * out->version is then valid. */

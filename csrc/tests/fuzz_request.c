@@ -17,6 +17,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {
     if (request_query(data, size, &asked) == 0) {
         inside(data, size, asked.start);
         inside(data, size, asked.end);
+        for (view key; request_next_key(&asked.keys, &key);) inside(data, size, key);
         if (asked.start.length > KEY_BYTES_MAX || asked.end.length > KEY_BYTES_MAX || asked.local > 1) abort();
     }
     if (request_watch(data, size, &watched) == 0) {

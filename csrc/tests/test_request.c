@@ -11,6 +11,19 @@ static size_t put_name(uint8_t *at, const char *name) {
     return length + 2;
 }
 
+static void test_query_of_several_keys(void) {
+    uint8_t body[] = {0, 0, 0, 0, 0, 0, 0, 0, 0, QUERY_KEYS, 2, 0, 1, 0, 'a', 2, 0, 'b', 'c'};
+    query asked;
+    view key;
+    assert(request_query(body, sizeof body, &asked) == 0);
+    assert(request_next_key(&asked.keys, &key) && key.length == 1 && key.bytes[0] == 'a');
+    assert(request_next_key(&asked.keys, &key) && key.length == 2 && key.bytes[1] == 'c');
+    assert(!request_next_key(&asked.keys, &key));
+    for (size_t length = 0; length < sizeof body; length++) assert(request_query(body, length, &asked) == -1);
+    body[10] = 0;
+    assert(request_query(body, 12, &asked) == -1);
+}
+
 int main(void) {
     uint8_t body[128] = {0};
     query asked;
@@ -19,6 +32,7 @@ int main(void) {
     ask_frame ask;
     client_hello hello;
 
+    test_query_of_several_keys();
     body[0] = 1;
     store_le64(body + 1, 77);
     body[9] = QUERY_RANGE;

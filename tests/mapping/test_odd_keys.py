@@ -7,6 +7,7 @@ import pytest
 
 from polling import until
 from quorate.mapping.shapes import shape_of
+from quorate.mapping.versions import DELETED
 
 
 @dataclass
@@ -44,5 +45,5 @@ def test_updates_continue_after_a_value_that_raises(threads, key, value):
 def test_deleted_keys_are_forgotten():
     shape = shape_of(Settings)
     for number in range(1000):
-        shape.build("config/", {f"limits/{number}": 1})
+        shape.change("config/", {f"limits/{number - 1}": DELETED, f"limits/{number}": 1})
     assert len(shape._field_cache) < 300

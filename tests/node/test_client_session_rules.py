@@ -186,6 +186,8 @@ def run_steps(seed: int, steps: int) -> dict[str, int]:
     rng = random.Random(seed)
     limits = {Limit.SESSION_RESULTS: rng.choice([1, 2, 7, 4096])} if rng.random() < 0.7 else {}
     world = World(seed, limits)
+    if seed % 4 >= 2:  # from this version on, the store holds a session back, and the client sends reads together
+        world.apply(commands.set_version(7))
     client_session = opened(world)
     submitted: list[tuple[str, Any]] = []
     batches: list[tuple[list[str], Any]] = []

@@ -97,6 +97,8 @@ def test_only_a_write_that_is_allowed_raises_the_store_version(folder: Path) -> 
 DENIED: dict[str, Callable[[Any], Any]] = {
     "read": lambda client: client.get("shop/a"),
     "read locally": lambda client: client.get("shop/a", consistency="local"),
+    "read several": lambda client: client.get_many(["billing/a", "shop/a", "billing/b"]),
+    "time to live": lambda client: client.ttl("shop/a"),
     "range": lambda client: client.range("billing/", "z"),
     "range to the last key": lambda client: client.range("billing/"),
     "count": lambda client: client.count(prefix="shop/"),

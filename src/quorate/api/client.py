@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal, final, overload
 
 from quorate._process.fork_delay import lazy_import
 from quorate.api import op
+from quorate.api._op import new_compare_and_set, new_delete, new_increment, new_put
 from quorate.api._sync.session import Session
 from quorate.api._sync.watch import Watch
 from quorate.api.core import Committed, Core, Found, TransactionParts
-from quorate.client._keys import read_key
+from quorate.client._keys import is_young, keys_of, read_key, rows_inside
 from quorate.client.backend import Member, State
 from quorate.client.callbacks import CallbackThread
 from quorate.client.capabilities import Capabilities
@@ -143,8 +144,7 @@ class Transaction(TransactionParts):
         services have no reserve.
         """
         client_session = session and session._client_session
-        result = self._runner.run(self._core.commit(self, timeout, if_fence, client_session, reserve))
-        return self._committed(result, self._core.prefix)
+        return self._runner.run(self._core.commit(self, timeout, if_fence, client_session, reserve))
 
 
 @final
@@ -195,11 +195,8 @@ class Client:
         the key replaces its time to live, and one without ``ttl`` removes it. Raises Unsupported on other services, and
         until all members support it.
         """
-        if session is None and ttl is None and not self._core.starts.is_holding:
-            command = self._core.put_command(key, value, if_fence)
-            return self._runner.write(self._core.backend, command, self._core.seconds(timeout))
-        operation = op.put(key, value, ttl=ttl)
-        return self._runner.run(self._core.write(operation, timeout, if_fence, session and session._client_session))
+        operation = new_put(key, value, False, ttl)
+        return self._runner.write(self._core, operation, if_fence, session and session._client_session, timeout)
 
     def delete(
         self,
@@ -210,8 +207,8 @@ class Client:
         timeout: float | None = None,
     ) -> bool:
         """Delete a key. Return whether it existed."""
-        operation = op.delete(key)
-        return self._runner.run(self._core.write(operation, timeout, if_fence, session and session._client_session))
+        operation = new_delete(key)
+        return self._runner.write(self._core, operation, if_fence, session and session._client_session, timeout)
 
     def delete_range(
         self,
@@ -254,12 +251,8 @@ class Client:
         ...     bool(first), bool(second), second.revision == first.revision
         (True, False, True)
         """
-        if session is None and ttl is None:
-            flow = self._core.compare_and_set(key, value, mod_revision, timeout, if_fence)
-            result = self._runner.run(flow)
-            return op.swap_of(result)
-        operation = op.compare_and_set(key, value, mod_revision, ttl=ttl)
-        return self._runner.run(self._core.write(operation, timeout, if_fence, session and session._client_session))
+        operation = new_compare_and_set(key, value, mod_revision, False, ttl)
+        return self._runner.write(self._core, operation, if_fence, session and session._client_session, timeout)
 
     def increment(
         self,
@@ -279,8 +272,8 @@ class Client:
         Raises Rejected if the value is not such a number, or if the sum does not fit. With ``ttl``, raises Unsupported
         on other services, and until all members support it.
         """
-        operation = op.increment(key, by, ttl=ttl)
-        return self._runner.run(self._core.write(operation, timeout, if_fence, session and session._client_session))
+        operation = new_increment(key, by, False, ttl)
+        return self._runner.write(self._core, operation, if_fence, session and session._client_session, timeout)
 
     def transaction(self) -> Transaction:
         """Return an empty :class:`Transaction` to fill and commit."""
@@ -344,17 +337,57 @@ class Client:
     # Reading
 
     def get(
-        self, key: Key, *, consistency: Consistency = "linearizable", timeout: float | None = None
+        self,
+        key: Key,
+        *,
+        consistency: Consistency = "linearizable",
+        max_age: float | None = None,
+        timeout: float | None = None,
     ) -> KeyValue | None:
         """Return a key with its ``value``, ``mod_revision``, ``create_revision``, ``version`` and ``session``, or None.
 
         A linearizable read sees every write that was acknowledged before the call. A ``"local"`` read returns the copy
         of the nearest node without a round trip: it may be slightly old, but never older than what this client saw
-        before.
+        before. It goes on during an outage. With ``max_age``, it raises NoQuorum instead if no leader has confirmed the
+        copy for so many seconds.
         """
-        if consistency == "local" and (reader := self._core.backend.copy()) is not None:
-            return read_key(reader, key, self._core.prefix)
-        return self._runner.run(self._core.get(key, consistency, timeout))
+        backend = self._core.backend
+        if consistency == "local" and is_young(backend, max_age) and (copy := backend.copy()) is not None:
+            return read_key(copy, key, self._core.prefix)
+        return self._runner.run(self._core.get(key, consistency, timeout, max_age))
+
+    def get_many(
+        self,
+        keys: Iterable[Key],
+        *,
+        consistency: Consistency = "linearizable",
+        max_age: float | None = None,
+        timeout: float | None = None,
+    ) -> list[KeyValue | None]:
+        """Return a row or None for each of up to 10,000 keys, all of one revision. See :meth:`get` for the options.
+
+        >>> import quorate
+        >>> with quorate.local() as client:
+        ...     revisions = client.put_many({"a": b"1", "c": b"3"})
+        ...     [row and row.value for row in client.get_many(["a", "b", "c"])]
+        [b'1', None, b'3']
+        """
+        backend, prefix = self._core.backend, self._core.prefix
+        if consistency == "local" and is_young(backend, max_age) and (copy := backend.copy()) is not None:
+            return rows_inside(copy.get_many(keys_of(keys, prefix))[1], prefix)
+        return self._runner.run(self._core.get_many(keys, consistency, timeout, max_age))
+
+    def ttl(self, key: Key, *, timeout: float | None = None) -> float | None:
+        """Return the seconds that a key has left, or None if it is missing or has no time to live."""
+        return self._runner.run(self._core.ttl(key, timeout))
+
+    @property
+    def age(self) -> float:
+        """Seconds since a leader confirmed the copy that local reads return, or ``math.inf`` if none ever has.
+
+        It stays below 2 while the cluster can be reached. The first use may block for a tenth of a second to ask.
+        """
+        return self._core.confirmations.age()
 
     def range(
         self,
@@ -364,6 +397,7 @@ class Client:
         prefix: Key | None = None,
         limit: int = 0,
         consistency: Consistency = "linearizable",
+        max_age: float | None = None,
         timeout: float | None = None,
     ) -> Found:
         """Return the keys with start <= key < end, or those with a prefix, in the order of their bytes.
@@ -372,7 +406,7 @@ class Client:
         ``more`` (the limit left out keys) and ``revision``. It shows one revision, unless it is larger than one answer
         (8 MiB).
         """
-        return self._runner.run(self._core.range(start, end, prefix, limit, consistency, timeout))
+        return self._runner.run(self._core.range(start, end, prefix, limit, consistency, timeout, max_age))
 
     def count(
         self,
@@ -381,10 +415,11 @@ class Client:
         *,
         prefix: Key | None = None,
         consistency: Consistency = "linearizable",
+        max_age: float | None = None,
         timeout: float | None = None,
     ) -> int:
         """Return how many keys have start <= key < end, or a prefix."""
-        return self._runner.run(self._core.count(start, end, prefix, consistency, timeout))
+        return self._runner.run(self._core.count(start, end, prefix, consistency, timeout, max_age))
 
     def watch(
         self, key: Key, *, prefix: bool = False, revision: int | None = None, timeout: float | None = None

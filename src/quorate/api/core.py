@@ -15,13 +15,16 @@ from typing import Any, Final, NoReturn
 
 from quorate._switches import check_switch
 from quorate.api import limits
-from quorate.api.op import Operation, delete_range, number_of
+from quorate.api._op import Operation, keys_if_only_gets
 from quorate.api.watch_starts import WatchStarts
 from quorate.client import full_leases
+from quorate.client._keys import keys_of, rows_inside
+from quorate.client._requests import BaseBackend
 from quorate.client.backend import Backend, ClientSession, Member
 from quorate.client.capabilities import QUORATE
+from quorate.client.confirmations import Confirmations
 from quorate.client.flow import Flow, Pause, done, seconds
-from quorate.client.keys import Fence, Key, Value, fence_of, key_of, range_of, value_of
+from quorate.client.keys import Fence, Key, fence_of, key_of, range_of, value_of
 from quorate.client.outcomes import checked, error_of
 from quorate.engine.addresses import parse_address
 from quorate.errors import (
@@ -33,6 +36,7 @@ from quorate.errors import (
     QuorateError,
     Rejected,
     RequestTimeout,
+    Unsupported,
     batch_error,
     having_done,
 )
@@ -53,6 +57,9 @@ TIMEOUT: Final = 5.0
 
 DELETE_KEYS: Final = 500
 """Keys of a large range that are deleted in one step."""
+
+READ_BYTES_MAX: Final = 1 << 18
+"""With larger values, the cluster's limit for the results of a transaction may apply, which only the log checks."""
 
 CONSISTENCIES: Final = ("linearizable", "local")
 
@@ -158,7 +165,7 @@ def pairs_of(pairs: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> Iterator[t
 class Core:
     """A backend and a namespace; most methods return a flow."""
 
-    __slots__ = ("backend", "departures", "prefix", "releases", "spare_sessions", "starts", "timeout")
+    __slots__ = ("backend", "confirmations", "departures", "prefix", "releases", "spare_sessions", "starts", "timeout")
 
     def __init__(
         self, backend: Backend, prefix: bytes = b"", timeout: float = TIMEOUT, releases: ReleaseQueue | None = None
@@ -170,6 +177,7 @@ class Core:
         self.spare_sessions: dict[tuple[float, bool], SpareSessions] = {}
         self.departures: dict[bytes, tuple[list[bytes], list[bytes]]] = {}
         self.starts = WatchStarts()
+        self.confirmations = Confirmations(backend)
 
     def inside(self, prefix: Key) -> Core:
         """Return a core for a namespace inside this one."""
@@ -177,6 +185,7 @@ class Core:
         core.spare_sessions = self.spare_sessions
         core.departures = self.departures
         core.starts = self.starts
+        core.confirmations = self.confirmations
         return core
 
     def close(self) -> None:
@@ -199,21 +208,6 @@ class Core:
 
     # Writing
 
-    def put_command(self, key: Key, value: Value, if_fence: Fence | None) -> bytes:
-        """Return the command of a put without a session or a time to live."""
-        if if_fence is None:  # a keyword argument would make the most frequent command slower
-            return commands.put(key_of(key, self.prefix), value_of(value))
-        return commands.put(key_of(key, self.prefix), value_of(value), fence=fence_of(if_fence, self.prefix))
-
-    def compare_and_set(
-        self, key: Key, value: Value, mod_revision: int, timeout: float | None, if_fence: Fence | None
-    ) -> Flow[Result]:
-        """Compare and set without a session or a time to live. The result is not checked."""
-        fence = fence_of(if_fence, self.prefix)
-        expected = number_of(mod_revision, "mod_revision")
-        command = commands.compare_and_set(key_of(key, self.prefix), value_of(value), expected, fence=fence)
-        return self._send(command, None, self.seconds(timeout))
-
     def write[T](
         self,
         operation: Operation[T],
@@ -225,15 +219,9 @@ class Core:
         """Apply one operation. With ``at_once``, it does not wait for watches that are starting."""
         if not isinstance(operation, Operation):
             raise InvalidArgument(f"invalid operation {operation!r}: expected one such as op.put(key, value)")
-        head: dict[str, Any] = {}
-        if if_fence is not None:
-            head["fence"] = fence_of(if_fence, self.prefix)
-        if client_session is not None:
-            head["session"] = client_session.session
-            head["owned"] = True
-        command = operation.command(self.prefix, **head)
-        result = yield from self._send(command, client_session, self.seconds(timeout), at_once)
-        return operation.outcome(checked(result))
+        session = 0 if client_session is None else client_session.session
+        command = operation.command(self.prefix, fence_of(if_fence, self.prefix), session)
+        return operation.outcome((yield from self._send(command, client_session, self.seconds(timeout), at_once)))
 
     def _send(
         self, command: bytes, client_session: ClientSession | None, timeout: float, at_once: bool = False
@@ -274,7 +262,6 @@ class Core:
         others are small: all writes wait while a node applies one.
         """
         total = 0
-        piece = delete_range(start, end, prefix=prefix)
         first, last = range_of(start, end, prefix, self.prefix)
         fence = fence_of(if_fence, self.prefix)
         head: dict[str, Any] = {} if client_session is None else {"session": client_session.session}
@@ -282,7 +269,7 @@ class Core:
             command = commands.delete_range(first, last, limit=DELETE_KEYS if total else 0, fence=fence, **head)
             with having_done(f"{total} keys are deleted") if total else contextlib.nullcontext():
                 result = checked((yield from self._send(command, client_session, self.seconds(timeout))))
-            total += piece.outcome(result)
+            total += result.number
             if not result.more:
                 return total
 
@@ -334,18 +321,41 @@ class Core:
         if_fence: Fence | None,
         client_session: ClientSession | None,
         reserve: bool = False,
-    ) -> Flow[Result]:
-        """Commit a transaction. The result may be a refusal."""
-        prefix = self.prefix
-        conditions = [condition.encoded(prefix) for condition in parts._when]
-        then = [operation.part(prefix) for operation in parts._then]
-        otherwise = [operation.part(prefix) for operation in parts._otherwise] if parts._otherwise else []
+    ) -> Flow[Committed]:
+        """Commit a transaction."""
+        prefix, left = self.prefix, self.seconds(timeout)
         if reserve:
             check_switch("reserve", reserve)
+        if not (parts._when or parts._otherwise) and client_session is None and if_fence is None:
+            began = time.monotonic()
+            if (committed := (yield from self._commit_as_read(parts._then, left))) is not None:
+                return committed
+            left = max(left - (time.monotonic() - began), 0.0)
+        conditions = [condition.encoded(prefix) for condition in parts._when]
+        then = [operation.part(prefix) for operation in parts._then]
+        otherwise = [operation.part(prefix) for operation in parts._otherwise]
         if reserve or client_session is not None:
-            return self.transact(conditions, then, otherwise, timeout, if_fence, client_session, reserve)
-        command = commands.transaction(conditions, then, otherwise, fence=fence_of(if_fence, prefix))
-        return self._send(command, None, self.seconds(timeout))
+            flow = self.transact(conditions, then, otherwise, left, if_fence, client_session, reserve)
+        else:
+            flow = self._send(
+                commands.transaction(conditions, then, otherwise, fence=fence_of(if_fence, prefix)), None, left
+            )
+        return parts._committed((yield from flow), prefix)
+
+    def _commit_as_read(self, operations: list[Operation[Any]], timeout: float) -> Flow[Committed | None]:
+        """Run a transaction of gets as a linearizable read, which needs no disk. Return None if that could differ."""
+        backend, keys = self.backend, keys_if_only_gets(operations, self.prefix)
+        if not keys or len(keys) > QUORATE.transaction_operations or not isinstance(backend, BaseBackend):
+            return None
+        if self.starts.is_holding or backend.has_unsettled_writes():
+            return None  # a transaction sees the writes that the client has sent before
+        try:
+            revision, rows = yield from backend.get_together(keys, False, timeout)
+        except LimitExceeded, Unsupported:
+            return None
+        if sum([len(row.value) for row in rows if row is not None]) > READ_BYTES_MAX:
+            return None
+        return Committed(True, revision, tuple(rows_inside(rows, self.prefix)))
 
     def transact(
         self,
@@ -373,19 +383,49 @@ class Core:
 
     # Reading
 
-    def get(self, key: Key, consistency: str, timeout: float | None) -> Flow[KeyValue | None]:
+    def _confirm(self, consistency: str, max_age: float, timeout: float | None) -> Flow[None]:
+        """Make sure that a local read returns nothing older than ``max_age``."""
+        if not _is_local(consistency):
+            raise InvalidArgument('max_age= is for local reads: pass consistency="local" too, or leave it out')
+        if self.backend.age > (limit := seconds(max_age, "max_age")):
+            yield from self.confirmations.renew(limit, self.seconds(timeout))
+
+    def get(
+        self, key: Key, consistency: str, timeout: float | None, max_age: float | None = None
+    ) -> Flow[KeyValue | None]:
         """Return a key, or None."""
-        row = yield from self.backend.get(key_of(key, self.prefix), _is_local(consistency), self.seconds(timeout))
+        raw = key_of(key, self.prefix)
+        if max_age is not None:
+            yield from self._confirm(consistency, max_age, timeout)
+        row = yield from self.backend.get(raw, _is_local(consistency), self.seconds(timeout))
         return row.without(len(self.prefix)) if self.prefix and row is not None else row
 
+    def get_many(
+        self, keys: Iterable[Key], consistency: str, timeout: float | None, max_age: float | None = None
+    ) -> Flow[list[KeyValue | None]]:
+        """Return a row or None for each key, all of one revision."""
+        raw, local, limit = keys_of(keys, self.prefix), _is_local(consistency), self.seconds(timeout)
+        if max_age is not None:
+            yield from self._confirm(consistency, max_age, timeout)
+        return rows_inside((yield from self.backend.get_together(raw, local, limit))[1], self.prefix) if raw else []
+
+    def ttl(self, key: Key, timeout: float | None) -> Flow[float | None]:
+        """Return the seconds that a key has left, or None."""
+        raw = key_of(key, self.prefix)
+        expiry = (yield from self.backend.expiries([raw], False, self.seconds(timeout))).get(raw)
+        return None if expiry is None else expiry.remaining
+
     def range(
-        self, start: Key, end: Key, prefix: Key | None, limit: int, consistency: str, timeout: float | None
-    ) -> Flow[Found]:
+        self, start: Key, end: Key, prefix: Key | None, limit: int, consistency: str, timeout: float | None,
+        max_age: float | None = None,
+    ) -> Flow[Found]:  # fmt: skip
         """Read keys in order, page by page."""
         local = _is_local(consistency)
         first, last = range_of(start, end, prefix, self.prefix)
         if isinstance(limit, bool) or not isinstance(limit, int) or not 0 <= limit < 1 << 32:
             raise InvalidArgument(f"invalid limit {limit!r}: expected an integer from 0 (none) to 2**32 - 1")
+        if max_age is not None:
+            yield from self._confirm(consistency, max_age, timeout)
         rows = Found()
         while True:
             piece = yield from self.backend.range(
@@ -399,9 +439,19 @@ class Core:
                 return rows
             first = piece.rows[-1].key + b"\x00"
 
-    def count(self, start: Key, end: Key, prefix: Key | None, consistency: str, timeout: float | None) -> Flow[int]:
+    def count(
+        self,
+        start: Key,
+        end: Key,
+        prefix: Key | None,
+        consistency: str,
+        timeout: float | None,
+        max_age: float | None = None,
+    ) -> Flow[int]:
         """Count the keys of a range."""
         first, last = range_of(start, end, prefix, self.prefix)
+        if max_age is not None:
+            yield from self._confirm(consistency, max_age, timeout)
         return (yield from self.backend.count(first, last, _is_local(consistency), self.seconds(timeout)))
 
     def expiries(self, keys: list[bytes], local: bool, timeout: float | None) -> Flow[dict[bytes, Expiry | None]]:

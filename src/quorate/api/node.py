@@ -21,7 +21,7 @@ from quorate.api.sharing import Sharing, socket_address, socket_path
 from quorate.client._client import NativeClient
 from quorate.client.embedded import EmbeddedBackend
 from quorate.client.flow import Flow, Pause, run
-from quorate.client.remote import RemoteBackend
+from quorate.client.shared import SharedBackend
 from quorate.config import RaftConfig
 from quorate.engine.secret import pin_secret, secret_of
 from quorate.errors import ConfigError, NoQuorum
@@ -284,8 +284,9 @@ class Node:
         else:
             path, secret = self._socket, self._secret
             core = Core(
-                RemoteBackend(
-                    lambda parent: NativeClient([socket_address(path)], secret=secret_of(secret), parent=parent)
+                SharedBackend(
+                    lambda parent: NativeClient([socket_address(path)], secret=secret_of(secret), parent=parent),
+                    self._native,
                 )
             )
         self._release_queues[id(core.releases)] = core.releases

@@ -302,7 +302,7 @@ class Sharing:
         self._turn = threading.RLock()
         self._lock.forget_in_child()
         self._presence.forget_in_child()
-        self._node.discard_inherited_store()  # the clients of a shared node read through its socket
+        self._node.discard_inherited_store()  # the clients of a shared node copy the rows that they read
         self._is_inherited = True
         if self.wanted:
             resume_in_child(self._wait)

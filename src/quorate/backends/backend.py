@@ -5,6 +5,7 @@ This file owns the life cycle: start, fork and close. It does not depend on any 
 
 from __future__ import annotations
 
+import time
 import weakref
 from collections.abc import Callable
 from typing import Any, Final, NoReturn, final
@@ -22,8 +23,11 @@ from quorate.backends.writes import Writes
 from quorate.client.background import BackgroundLoop
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Flow
+from quorate.client.outcomes import checked
 from quorate.engine.slot import Slot
-from quorate.errors import NeverSupported
+from quorate.errors import LimitExceeded, NeverSupported
+from quorate.store import KeyValue, commands
+from quorate.store._store import decode_parts
 
 __all__ = ["ServiceBackend"]
 
@@ -55,7 +59,7 @@ class ServiceBackend:
         self.on_session_event = sessions.listeners.on_session_event
         self.on_state = sessions.listeners.on_state
 
-        reads = Reads(link, layout, sessions, floor)
+        self._reads = reads = Reads(link, layout, sessions, floor)
         self.get = reads.get
         self.range = reads.range
         self.count = reads.count
@@ -106,6 +110,29 @@ class ServiceBackend:
     @property
     def background(self) -> BackgroundLoop:
         return self._link.background
+
+    @property
+    def age(self) -> float:
+        return time.monotonic() - self._reads.confirmed_at
+
+    def get_together(self, keys: list[bytes], local: bool, timeout: float) -> Flow[tuple[int, list[KeyValue | None]]]:
+        service, distinct = self.capabilities, list(dict.fromkeys(keys))
+        if service.service != "postgresql" and len(distinct) > service.transaction_operations:
+            raise LimitExceeded(
+                f"too many keys: {len(distinct)}, and {service.service} reads at most {service.transaction_operations} "
+                "at one revision; read fewer at once"
+            )
+        if service.service in ("postgresql", "etcd") or len(distinct) == 1:
+            revision, rows = yield from self._reads.get_together(distinct, local, timeout)
+        else:  # only a transaction checks that no key has changed while the others were read
+            command = commands.transaction([], [commands.do_get(key) for key in distinct])
+            result = checked((yield from self.write(command, timeout, None)))
+            parts: list[Any] = [part for _, part in decode_parts(result.body)]
+            if any(part is False for part in parts):
+                raise LimitExceeded("the rows are too large together; read fewer keys at once")
+            revision, rows = result.revision, parts
+        by_key = dict(zip(distinct, rows, strict=True))
+        return revision, [by_key[key] for key in keys]
 
     def status(self, timeout: float) -> Flow[dict[str, Any]]:
         self._link.check_open()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 from typing import Any, cast, final
@@ -32,10 +33,16 @@ class Reads:
         self._layout = layout
         self._read = sessions.read
         self._floor = floor
+        self.confirmed_at = -math.inf  # when the latest barrier began
 
     def get(self, key: bytes, local: bool, timeout: float) -> Flow[KeyValue | None]:
         (row,) = (yield from self._read(lambda session: session.get([key], fresh=not local), timeout)).rows
         return key_value(row) if row.exists else None
+
+    def get_together(self, keys: list[bytes], local: bool, timeout: float) -> Flow[tuple[int, list[KeyValue | None]]]:
+        """Only PostgreSQL and etcd read several keys at one revision."""
+        fetched = yield from self._read(lambda session: session.get(keys, fresh=not local), timeout)
+        return fetched.revision, [key_value(row) if row.exists else None for row in fetched.rows]
 
     def range(
         self, start: bytes, end: bytes, limit: int, local: bool, timeout: float, *, keys_only: bool = False
@@ -76,8 +83,10 @@ class Reads:
         return [key_value(row) for row in rows if row.exists]
 
     def barrier(self, timeout: float) -> Flow[int]:
-        floor = self._floor.revision
-        return max((yield from self._read(lambda session: session.get((), fresh=True), timeout)).revision, floor)
+        floor, began = self._floor.revision, time.monotonic()
+        fetched = yield from self._read(lambda session: session.get((), fresh=True), timeout)
+        self.confirmed_at = max(self.confirmed_at, began)
+        return max(fetched.revision, floor)
 
     def range_barrier(self, start: bytes, end: bytes, after: int, count: int, timeout: float) -> Flow[int]:
         """See :meth:`quorate.backends.service.Session.range_barrier`."""

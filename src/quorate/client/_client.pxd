@@ -143,6 +143,7 @@ cdef cppclass InflightRequest:
     uint64_t min_revision     # of a linearizable read: ClientLoop.revision when it was sent; a lower reply shows a restore
     int connection            # the slot; -1: it waits for a connection
     uint64_t output_end       # position in the connection's stream: if this byte was not written, no node has the request
+    uint64_t sent_at
     uint64_t expires_at
     Request *request          # one reference; NULL: a request of the loop itself
 
@@ -284,7 +285,8 @@ cdef cppclass ClientLoop:
     uint32_t given_up                  # requests_given_up() when long polls were withdrawn last
     uint64_t withdrawn_at
     # The newest revision in any reply. Local reads never return an older state, unless the cluster has gone back.
-    uint64_t revision
+    uint64_t revision                  # atomic
+    uint64_t confirmed_at              # atomic: that revision has all that was acknowledged before this time; 0: unknown
     cbool revision_unverified          # a barrier has to be sent
     uint32_t verify_round              # how many were sent
     uint32_t verified_round            # the last one that client sessions need not wait for any more

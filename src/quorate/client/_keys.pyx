@@ -2,12 +2,16 @@
 """The checks of `keys.py` that nearly every request makes, and the local read, which is little more than such a check."""
 
 from cpython.unicode cimport PyUnicode_AsUTF8String
+from libc.math cimport ceil
+from libc.stdint cimport uint64_t
 
 from quorate import limits
-from quorate.errors import InvalidArgument
+from quorate.errors import InvalidArgument, LimitExceeded
 
 cdef Py_ssize_t KEY_BYTES_MAX = limits.KEY_BYTES_MAX, VALUE_BYTES_MAX = limits.VALUE_BYTES_MAX
 cdef Py_ssize_t PERMIT_NAME_MAX = limits.PERMIT_NAME_MAX
+cdef object TTL_MAX_SECONDS = 1_000_000_000  # KEY_TTL_MAX_MS in csrc/command.h
+cdef Py_ssize_t GET_MANY_KEYS_MAX = 10_000  # QUERY_KEYS_MAX in csrc/request.h
 cdef object LAST_TOKEN = 0xFFFF_FFFF_FFFF_FFFF
 
 
@@ -39,6 +43,33 @@ cpdef key_of(key, prefix=b""):
             f"key too long: {len(raw)} bytes including the namespace, at most {KEY_BYTES_MAX} are allowed"
         )
     return raw
+
+
+def keys_of(keys, prefix, /):
+    """Return the bytes of the keys of ``get_many`` inside a namespace."""
+    if isinstance(keys, (str, bytes)):
+        raise InvalidArgument(f"invalid keys {keys!r}: expected a list of keys, not a single one")
+    try:
+        iterator = iter(keys)
+    except TypeError:
+        raise InvalidArgument(f"invalid keys: expected a list of keys, not {type(keys).__name__}") from None
+    cdef list raw = []
+    for key in iterator:
+        if len(raw) == GET_MANY_KEYS_MAX:
+            raise LimitExceeded(f"too many keys: at most {GET_MANY_KEYS_MAX:,} can be read at once; read fewer, or a range")
+        raw.append(key_of(key, prefix))
+    return raw
+
+
+def ttl_ms_of(ttl, owned, /):
+    """Check a time to live, and round it up, so that no key expires early."""
+    if isinstance(ttl, bool) or not isinstance(ttl, (int, float)) or not 0 < ttl <= TTL_MAX_SECONDS:
+        raise InvalidArgument(
+            f"invalid ttl {ttl!r}: expected seconds above 0 and up to 10**9, or None for a key that does not expire"
+        )
+    if owned:
+        raise InvalidArgument(f"a key with ttl={ttl!r} cannot belong to a session; omit either the ttl or the session")
+    return <uint64_t> ceil(<double> ttl * 1000)
 
 
 def value_of(value):
@@ -83,3 +114,13 @@ def read_key(reader, key, prefix, /):
     """Return a key of a namespace from the copy of the store in this process, or None."""
     row = reader.get(key_of(key, prefix))
     return row.without(len(prefix)) if prefix and row is not None else row
+
+
+def rows_inside(list rows, prefix, /):
+    """Return rows, which may be None, as a namespace shows them."""
+    return [None if row is None else row.without(len(prefix)) for row in rows] if prefix else rows
+
+
+def is_young(backend, max_age, /):
+    """Return whether a leader has confirmed the backend's copy recently enough. False for an invalid ``max_age``."""
+    return max_age is None or (type(max_age) in (int, float) and backend.age <= max_age < 1e9)

@@ -2,11 +2,12 @@
 # distutils: sources = csrc/poller.c
 """The path of a successful request. Failures and retries are handled by the Python subclasses of these classes.
 
-:class:`BaseBackend` has the flows of writes and of ``get``, for threads and for asyncio. :class:`BaseRunner` runs flows in a
-task, and :class:`LoopAnswers` resumes the task when its answer has arrived.
+:class:`BaseBackend` has the flows of writes and of reads, for threads and for asyncio. :class:`BaseThreadRunner` runs flows in a
+thread. :class:`BaseRunner` runs them in a task, and :class:`LoopAnswers` resumes the task when its answer has arrived.
 """
 
 from asyncio import Future, get_running_loop, sleep
+from time import sleep as sleep_in_thread
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
@@ -19,17 +20,19 @@ from quorate._csrc cimport load_le64, store_le16
 from quorate.engine._csrc cimport clock_microseconds
 from quorate.engine._engine cimport (
     CLIENT_SESSION_OPEN, OUTCOME_DONE, REQUEST_QUERY, ClientSession, Completions, Cork, PendingReply, Request, atomic_load8,
-    request_release,
+    reference_count, request_release, seconds_since,
 )
 from quorate.store._csrc cimport KEY_BYTES_MAX, RESULT_HEAD
 
 from quorate._process.forks import after_fork
+from quorate.client import flow as flows
 from quorate.client.flow import Pause
-from quorate.client.outcomes import invalid_answer, revision_of
-from quorate.engine.messages import key_query
-from quorate.engine.shutdown import is_over
+from quorate.client.keys import fence_of
+from quorate.client.outcomes import check_repeatable, invalid_answer
+from quorate.engine.messages import key_query, keys_query
+from quorate.engine.shutdown import is_over, rest_if_over
 from quorate.errors import InvalidArgument, QuorateError, SessionLost
-from quorate.store._store import decode_key
+from quorate.store._store import decode_key, decode_keys
 from quorate.store.views import Result, ResultFlag, Status
 
 
@@ -44,6 +47,7 @@ cdef enum:
     # With so many requests in flight, the engine is woken once for all that a pass of the event loop sends. With fewer, the
     # first request would only wait longer.
     CORK_ABOVE = 16
+    IDLE_REFERENCES = 3  # to a session without requests: of its object, of the loop, and of the answer that opened it
     ROWS_PER_TURN = 1024  # that local reads return before other tasks run: a few hundred microseconds
 
 
@@ -52,6 +56,8 @@ VALUE_BYTES = VALUE_BYTES_DEFAULT
 
 # The queries for an empty key. They end with the length of the key.
 cdef bytes LOCAL_QUERY = key_query(b"", local=True), LINEARIZABLE_QUERY = key_query(b"")
+# The same for several keys. They end with the number of keys.
+cdef bytes LOCAL_MANY_QUERY = keys_query([], local=True), LINEARIZABLE_MANY_QUERY = keys_query([])
 
 cdef dict STATUSES = {int(status): status for status in Status}
 cdef list FLAGS = [ResultFlag(flags) for flags in range(32)]
@@ -68,10 +74,6 @@ def _count_fork():
 after_fork(_count_fork)
 
 
-cdef inline double seconds_since(uint64_t start_us) noexcept:
-    return (clock_microseconds() - start_us) / 1e6
-
-
 cdef bytes query_for(bytes key, bint local):
     """Return the same as ``key_query``, without three calls of Python functions."""
     cdef bytes head = LOCAL_QUERY if local else LINEARIZABLE_QUERY
@@ -82,6 +84,24 @@ cdef bytes query_for(bytes key, bint local):
     memcpy(start, PyBytes_AS_STRING(head), len(head))
     store_le16(<uint8_t *> start + len(head) - 2, len(key))
     memcpy(start + len(head), PyBytes_AS_STRING(key), len(key))
+    return query
+
+
+cdef bytes query_for_many(list keys, bint local):
+    """Return the query for keys that were checked before."""
+    cdef bytes head = LOCAL_MANY_QUERY if local else LINEARIZABLE_MANY_QUERY, key
+    cdef Py_ssize_t length = len(head)
+    for key in keys:
+        length += 2 + len(key)
+    cdef bytes query = PyBytes_FromStringAndSize(NULL, length)
+    cdef uint8_t *at = <uint8_t *> PyBytes_AS_STRING(query)
+    memcpy(at, PyBytes_AS_STRING(head), len(head))
+    at += len(head)
+    store_le16(at - 2, len(keys))
+    for key in keys:
+        store_le16(at, len(key))
+        memcpy(at + 2, PyBytes_AS_STRING(key), len(key))
+        at += 2 + len(key)
     return query
 
 
@@ -105,9 +125,9 @@ cdef object decode_result(object answer):
         raise invalid_answer(error) from None
 
 
-cdef object decode_row(object answer):
+cdef object decoded(object decode, object answer):
     try:
-        return decode_key(answer[1] or b"")[1]
+        return decode(answer[1] or b"")
     except InvalidArgument as error:
         raise invalid_answer(error) from None
 
@@ -160,17 +180,38 @@ cdef class BaseBackend:
                 seconds_left = timeout - seconds_since(sent_at)
                 self._check_repeatable(session, lost, seconds_left)
 
-    def get(self, bytes key not None, bint local, double timeout):
-        """See :class:`~quorate.client.backend.Backend`."""
+    def has_unsettled_writes(self):
+        """Return whether a write of the shared session may still be applied, which a later transaction would wait for."""
+        with cython.critical_section(self):
+            session = self.shared
+        if session is None:
+            return bool(self._pools.get(0.0))
+        # In this order: the loop sets the flag before it releases a request.
+        return reference_count(&session.native.references) > IDLE_REFERENCES or atomic_load8(&session.native.has_commands) != 0
+
+    def _query(self, bytes body not None, decode, double timeout):
+        """Return the decoded answer to a query."""
         cdef uint64_t sent_at = clock_microseconds()
-        body = query_for(key, local)
-        self._check_open()
+        if self._closed:
+            self._check_open()  # raises
         engine = self._engine()
         try:
             answer = yield engine.ask(REQUEST_QUERY, body, max(timeout, 0.0))
         except QuorateError as error:
             answer = yield from self._query_again(error, body, timeout - seconds_since(sent_at))
-        return decode_row(answer)
+        return decoded(decode, answer)
+
+    def get(self, bytes key not None, bint local, double timeout):
+        """See :class:`~quorate.client.backend.Backend`."""
+        return (yield from self._query(query_for(key, local), decode_key, timeout))[1]
+
+    def get_together(self, list keys not None, bint local, double timeout):
+        """See :class:`~quorate.client.backend.Backend`."""
+        try:
+            return (yield from self._query(query_for_many(keys, local), decode_keys, timeout))
+        except QuorateError as error:
+            self._explain_refused_keys(error)
+            raise
 
     def get_many(self, list keys not None, double timeout):
         """Make one attempt at a linearizable read of each key, and return the row or None for each.
@@ -185,9 +226,77 @@ cdef class BaseBackend:
         while replies:
             reply = replies.pop()  # wait for the last one first; by then the others probably have answers
             answer = reply.wait(0.0) if reply.done else (yield reply)
-            rows.append(decode_row(answer))
+            rows.append(decoded(decode_key, answer)[1])
         rows.reverse()
         return rows
+
+
+cdef class BaseEmbeddedBackend(BaseBackend):
+    """The compiled part of :class:`~quorate.client.embedded.EmbeddedBackend`."""
+
+    cpdef copy(self):
+        """See :class:`~quorate.client.backend.Backend`. After None, :meth:`get` waits for the copy or raises."""
+        run, reader = self.node._run, self._reader
+        is_usable = run is not None and run.reader is reader and run.alive and run.failed is None
+        return reader if is_usable and not self._closed else None
+
+    def _fresh_reader(self, bint local, double timeout):
+        """Return a reader of the node's copy, once the copy is new enough (dissertation §6.4)."""
+        cdef uint64_t sent_at = clock_microseconds()
+        run, reader = self.node._run, self.copy()
+        if reader is not None and local:
+            return reader
+        if reader is not None and run is not None and run.reader is reader and not self._unverified:
+            try:
+                yield run.barrier(max(timeout, 0.0))
+            except QuorateError as error:
+                yield self._pause_before_retry(error, timeout - seconds_since(sent_at))
+            else:
+                if self.node._run is run:  # otherwise the node was restarted, and the answer may be from before
+                    return reader
+            timeout = max(timeout - seconds_since(sent_at), 0.0)
+        return (yield from self._wait_for_reader(local, timeout))
+
+    def get(self, bytes key not None, bint local, double timeout):
+        """See :class:`~quorate.client.backend.Backend`."""
+        return (yield from self._fresh_reader(local, timeout)).get(key)
+
+    def get_together(self, list keys not None, bint local, double timeout):
+        """See :class:`~quorate.client.backend.Backend`."""
+        return (yield from self._fresh_reader(local, timeout)).get_many(keys)
+
+
+@cython.final
+cdef class CopyingReader:
+    """Reads a store, and returns rows that stay valid in a forked child, which gives up the memory of a shared node."""
+
+    cdef object reader
+
+    def __init__(self, reader):
+        self.reader = reader
+
+    def has_reached(self, reader, revision):
+        """Return whether this stands for that reader, and its store has that revision."""
+        return self.reader is reader and reader.revision >= revision
+
+    @property
+    def revision(self):
+        return self.reader.revision
+
+    def get(self, key):
+        row = self.reader.get(key)
+        return None if row is None else row.__copy__()
+
+    def get_many(self, keys):
+        revision, rows = self.reader.get_many(keys)
+        return revision, [None if row is None else row.__copy__() for row in rows]
+
+    def range(self, start, end, *, limit=0):
+        rows, more = self.reader.range(start, end, limit=limit)
+        return [row.__copy__() for row in rows], more
+
+    def count(self, start, end):
+        return self.reader.count(start, end)
 
 
 @cython.final
@@ -360,6 +469,63 @@ async def rest_if_over_in_loop():
         await get_running_loop().create_future()
 
 
+cdef object take_step(object step):
+    """Wait in this thread, as :func:`quorate.client.flow.run` does."""
+    if isinstance(step, Pause):
+        return sleep_in_thread(step.seconds)
+    wait = flows.wait_in_greenlet
+    return step.wait() if wait is None else wait(step, None)
+
+
+cdef object direct_command(object core, object operation, object fence, object client_session):
+    """Return the command of a write that needs no flow, or None."""
+    if client_session is not None or core.starts.is_holding:
+        return None
+    return operation.command(core.prefix, None if fence is None else fence_of(fence, core.prefix))
+
+
+cdef class BaseThreadRunner:
+    """The compiled part of :class:`~quorate.recipes.context.ThreadRunner`."""
+
+    cpdef run(self, flow):
+        """Return the result of a flow. The flow has ended when this returns, however the wait ended."""
+        cdef bint has_ended = False
+        try:
+            step = resume_flow(flow, None, &has_ended)
+            while not has_ended:
+                try:
+                    value = take_step(step)
+                except BaseException as error:
+                    step = flow.throw(error)
+                else:
+                    step = resume_flow(flow, value, &has_ended)
+        except StopIteration as end:
+            return end.value
+        except QuorateError:
+            rest_if_over()
+            raise
+        return step
+
+    def write(self, core, operation, fence, client_session, timeout):
+        """Return what ``core.write`` would. In the client's shared session, this needs no flow unless it fails."""
+        cdef uint64_t sent_at = clock_microseconds()
+        command = direct_command(core, operation, fence, client_session)
+        if command is not None:
+            timeout = core.timeout if timeout is None else core.seconds(timeout)
+            session = core.backend.direct_session(command)
+            if session is None:
+                return operation.outcome(self.run(core.backend.write(command, timeout)))
+            try:
+                return operation.outcome(take_step(session.submit(command, timeout))[1])
+            except QuorateError as error:
+                rest_if_over()
+                if not isinstance(error, SessionLost):
+                    raise
+                timeout -= seconds_since(sent_at)
+                check_repeatable(error, timeout)
+        return self.run(core.write(operation, timeout, fence, client_session))
+
+
 cdef class BaseRunner:
     """The compiled part of :class:`~quorate.client.runner.AsyncRunner`."""
 
@@ -421,26 +587,29 @@ cdef class BaseRunner:
             raise
         return step
 
-    async def write(self, backend, bytes command, double timeout):
-        """Send a command in the client's shared session, and return the revision. This needs no flow unless it fails."""
+    async def write(self, core, operation, fence, client_session, timeout):
+        """Like :meth:`BaseThreadRunner.write`."""
         cdef LoopAnswers answers
         cdef uint64_t sent_at = clock_microseconds()
         cdef bint is_corked
-        cdef bytes result
-        session = backend.direct_session(command)
-        if session is None:
-            return await self._write_with_flow(backend, command, timeout, None)
-        answers = self.current_answers()
-        try:
-            is_corked = answers.before_sending()
+        command = direct_command(core, operation, fence, client_session)
+        if command is not None:
+            timeout = core.timeout if timeout is None else core.seconds(timeout)
+            session = core.backend.direct_session(command)
+            if session is None:
+                return operation.outcome(await self.run(core.backend.write(command, timeout)))
+            answers = self.current_answers()
             try:
-                reply = session.submit(command, timeout)
-            finally:
-                answers.after_sending(is_corked)
-            index, result = await answers.future_of(reply)
-            if result is not None and len(result) >= RESULT_HEAD and result[0] == 0:  # Status.OK
-                return load_le64(<const uint8_t *> PyBytes_AS_STRING(result) + 2)
-            return revision_of(index, result)
-        except QuorateError as error:
-            await rest_if_over_in_loop()
-            return await self._write_with_flow(backend, command, timeout - seconds_since(sent_at), error)
+                is_corked = answers.before_sending()
+                try:
+                    reply = session.submit(command, timeout)
+                finally:
+                    answers.after_sending(is_corked)
+                return operation.outcome((await answers.future_of(reply))[1])
+            except QuorateError as error:
+                await rest_if_over_in_loop()
+                if not isinstance(error, SessionLost):
+                    raise
+                timeout -= seconds_since(sent_at)
+                check_repeatable(error, timeout)
+        return await self.run(core.write(operation, timeout, fence, client_session))

@@ -16,13 +16,13 @@ from quorate.client.background import BackgroundLoop
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Answer, Flow
 from quorate.errors import QuorateError
-from quorate.store import KeyValue, Reader
+from quorate.store import KeyValue
 from quorate.store.views import Acquisition, Expiry, Permit, Result, SessionView, WatchEvent
 
 if TYPE_CHECKING:
     from quorate.engine._engine import ClientSession as NativeSession
 
-__all__ = ["Backend", "ClientSession", "Events", "Member", "Rows", "State"]
+__all__ = ["Backend", "ClientSession", "Copy", "Events", "Member", "Rows", "State"]
 
 
 class State(str, Enum):  # noqa: UP042  # StrEnum would change what programs print
@@ -76,6 +76,21 @@ class Member:
     match: int | None = None
     lag: int | None = None
     trouble: str | None = None
+
+
+class Copy(Protocol):
+    """The keys of a store in this process. See :class:`~quorate.store.Reader`."""
+
+    @property
+    def revision(self) -> int: ...
+
+    def get(self, key: bytes, /) -> KeyValue | None: ...
+
+    def get_many(self, keys: list[bytes], /) -> tuple[int, list[KeyValue | None]]: ...
+
+    def range(self, start: bytes, end: bytes, /, *, limit: int = 0) -> tuple[list[KeyValue], bool]: ...
+
+    def count(self, start: bytes, end: bytes, /) -> int: ...
 
 
 class ClientSession(Protocol):
@@ -152,11 +167,18 @@ class Backend(Protocol):
         The next command is sent before the earlier ones are answered.
         """
 
-    def copy(self) -> Reader | None:
+    def copy(self) -> Copy | None:
         """Return the copy of the store in this process, if there is one that is as new as the last read."""
 
     def get(self, key: bytes, local: bool, timeout: float) -> Flow[KeyValue | None]:
         """Read a key. ``local``: from the nearest node, which never goes back in time; else linearizable."""
+
+    def get_together(self, keys: list[bytes], local: bool, timeout: float) -> Flow[tuple[int, list[KeyValue | None]]]:
+        """Read one or more keys at one revision. Return that revision, and a row or None for each key."""
+
+    @property
+    def age(self) -> float:
+        """Seconds since a leader confirmed that local reads have all acknowledged writes. A barrier does that."""
 
     def range(
         self, start: bytes, end: bytes, limit: int, local: bool, timeout: float, *, keys_only: bool = False

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from typing import Any, Final, final
 
 from quorate._process.fork_delay import lazy_import
+from quorate.client._requests import BaseEmbeddedBackend
 from quorate.client.backend import ClientSession, Events, Rows
 from quorate.client.flow import Flow, Pause
 from quorate.client.native import RETRY_SECONDS, NativeBackend
@@ -26,7 +28,7 @@ VERIFY_SECONDS: Final = 5.0
 
 
 @final
-class EmbeddedBackend(NativeBackend):
+class EmbeddedBackend(BaseEmbeddedBackend, NativeBackend):
     """A :class:`~quorate.client.backend.Backend` over one of the cluster's nodes, which runs in this process."""
 
     def __init__(self, node: NativeNode, *, owns: bool = False, label: str = "") -> None:
@@ -39,6 +41,8 @@ class EmbeddedBackend(NativeBackend):
         self._unverified = 0  # the revision before the node's restart, until a barrier was compared with it
         self._founding = (b"", 0)  # the id and the fingerprint of the cluster that had this revision
         self._rollbacks = 0
+        if node._run is not None:
+            node._run.keep_confirmed()
 
     def _engine(self) -> Any:
         run = self.node._running()
@@ -59,6 +63,7 @@ class EmbeddedBackend(NativeBackend):
                     self._founding = self._heard.founding()
                 self._unverified = max(self._unverified, self._heard.reader.revision)
             self._heard, self._dispatcher = run, None
+        run.keep_confirmed()
         self._listen(run)
         if self._unverified:
             with contextlib.suppress(Rejected):  # the client is closed
@@ -122,14 +127,14 @@ class EmbeddedBackend(NativeBackend):
         finally:
             self._asked.pop(token, None)
 
-    def copy(self) -> Reader | None:
-        """See :class:`~quorate.client.backend.Backend`. After None, :meth:`get` waits for the copy or raises."""
-        run = self.node._run
-        is_usable = run is not None and run.reader is self._reader and run.alive and run.failed is None
-        return self._reader if is_usable and not self._closed else None
+    @property
+    def age(self) -> float:
+        """See :class:`~quorate.client.backend.Backend`."""
+        run = self.node._run or self._heard
+        return math.inf if run is None else float(run.age)
 
-    def _fresh_reader(self, local: bool, timeout: float) -> Flow[Reader]:
-        """Return a reader of the node's copy, once the copy is new enough."""
+    def _wait_for_reader(self, local: bool, timeout: float) -> Flow[Reader]:
+        """Like ``_fresh_reader``, for the first read, and after a failure or a restart."""
         self._check_open()
         reader: Reader = self._engine().reader
         if local and reader is self._reader:
@@ -160,10 +165,6 @@ class EmbeddedBackend(NativeBackend):
         reader: Reader = run.reader
         self._reader = reader
         return reader
-
-    def get(self, key: bytes, local: bool, timeout: float) -> Flow[KeyValue | None]:
-        """See :class:`~quorate.client.backend.Backend`."""
-        return (yield from self._fresh_reader(local, timeout)).get(key)
 
     def get_many(self, keys: list[bytes], timeout: float) -> Flow[list[KeyValue | None]]:
         """Make a linearizable read of each key, and return the row or None for each."""

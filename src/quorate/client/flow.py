@@ -138,7 +138,7 @@ def done[T](value: T) -> Flow[T]:
 def seconds(timeout: float, name: str = "timeout") -> float:
     """Check a timeout in seconds. Raises InvalidArgument if it is negative, infinite or not a number."""
     if not isinstance(timeout, (int, float)) or not 0 <= timeout < 1e9:
-        raise InvalidArgument(f"invalid timeout {timeout!r}: expected a finite number of seconds, at least 0")
+        raise InvalidArgument(f"invalid {name} {timeout!r}: expected a finite number of seconds, at least 0")
     if type(timeout) is bool:
         refuse_boolean(name, timeout)
     return float(timeout)

@@ -187,6 +187,7 @@ cdef int inflight_send(ClientLoop *loop, uint32_t number, uint32_t slot, uint64_
     part.length = length
     frame_encode(connection.out.data() + start, KIND_ASK, 0, &part, 1)
     inflight.connection = <int> slot
+    inflight.sent_at = now
     inflight.output_end = connection.bytes_written + (connection.out.size() - connection.sent)
     if connection.in_flight == 0 or (
         connection.in_flight_short == 0 and not connection.probed and not is_long_poll(inflight.kind)
@@ -331,6 +332,12 @@ cdef bint may_leader_have_history(
     return reply.payload[REPLY_HEAD] != 0 and loop.leader != 0 and connection_to(loop, loop.leader) not in (-1, <int> slot)
 
 
+cdef inline void note_confirmation(ClientLoop *loop, const InflightRequest *inflight) noexcept nogil:
+    """A request has succeeded. If it needed a majority, its revision has all that was acknowledged before it was sent."""
+    if inflight.route == ROUTE_LEADER and inflight.kind <= REQUEST_QUERY and inflight.sent_at > loop.confirmed_at:
+        atomic_store64(&loop.confirmed_at, inflight.sent_at)
+
+
 cdef int inflight_reply(ClientLoop *loop, uint32_t slot, const frame *reply, uint64_t now) except -1 nogil:
     cdef NodeConnection *connection = &loop.connections[slot]
     cdef const uint8_t *at = reply.payload
@@ -365,6 +372,7 @@ cdef int inflight_reply(ClientLoop *loop, uint32_t slot, const frame *reply, uin
             if revision_verified(loop, inflight.verify_round, inflight.min_revision, index):
                 forget_terms(loop)
                 update_leadership(loop, leader, term, connection.node, now)
+            note_confirmation(loop, inflight)
         else:
             loop.paused_until[ROUTE_LEADER] = max(loop.paused_until[ROUTE_LEADER], now + ROUTE_PAUSE_US)
         return finish(loop, number, outcome, index, NULL)
@@ -375,7 +383,8 @@ cdef int inflight_reply(ClientLoop *loop, uint32_t slot, const frame *reply, uin
         if index < inflight.min_revision and (inflight.kind == REQUEST_READ or inflight.kind == REQUEST_QUERY):
             loop.revision_unverified = True
         if inflight.kind != REQUEST_STATUS and inflight.kind != REQUEST_MEMBERS and index > loop.revision:
-            loop.revision = index
+            atomic_store64(&loop.revision, index)
+        note_confirmation(loop, inflight)
         if inflight.route == ROUTE_LEADER:
             loop.leader_suspect = False
         if reply.length > REPLY_HEAD and inflight.request != NULL:

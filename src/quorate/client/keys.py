@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import math
 from typing import TypeAlias
 
-from quorate.client._keys import bytes_of, fence_of, key_of, name_of, value_of
+from quorate.client._keys import bytes_of, fence_of, key_of, name_of, ttl_ms_of, value_of
 from quorate.errors import InvalidArgument
 from quorate.limits import KEY_BYTES_MAX
 
@@ -15,19 +14,6 @@ Key: TypeAlias = "str | bytes"
 Value: TypeAlias = "bytes | bytearray | memoryview"
 Fence: TypeAlias = "tuple[str | bytes, int]"
 """(name of a lock, token): the write happens only while that token holds the lock."""
-
-_TTL_MAX_SECONDS = 10**9  # KEY_TTL_MAX_MS in csrc/command.h
-
-
-def ttl_ms_of(ttl: float, owned: bool) -> int:
-    """Check a time to live, and round it up, so that no key expires early."""
-    if isinstance(ttl, bool) or not isinstance(ttl, (int, float)) or not 0 < ttl <= _TTL_MAX_SECONDS:
-        raise InvalidArgument(
-            f"invalid ttl {ttl!r}: expected seconds above 0 and up to 10**9, or None for a key that does not expire"
-        )
-    if owned:
-        raise InvalidArgument(f"a key with ttl={ttl!r} cannot belong to a session; omit either the ttl or the session")
-    return math.ceil(ttl * 1000)
 
 
 def prefix_end(prefix: bytes) -> bytes:

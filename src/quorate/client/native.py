@@ -20,7 +20,7 @@ from typing import Any, Final, cast
 from quorate._process.fork_delay import lazy_import
 from quorate.client import full_leases
 from quorate.client._requests import VALUE_BYTES, BaseBackend
-from quorate.client.backend import ClientSession, Events, Member, Rows, State
+from quorate.client.backend import ClientSession, Copy, Events, Member, Rows, State
 from quorate.client.background import BackgroundLoop, EventDispatcher, dispatcher_of, run_callback
 from quorate.client.capabilities import QUORATE
 from quorate.client.flow import Answer, Flow, Pause, run, wait_for
@@ -44,7 +44,7 @@ from quorate.errors import (
     Unsupported,
 )
 from quorate.node.cluster.membership import Manager
-from quorate.store import Reader, _store, commands
+from quorate.store import _store, commands
 from quorate.store.views import Acquisition, Expiry, Limit, Permit, Result, ResultFlag, SessionEnd, SessionView, Status
 
 __all__ = ["NativeBackend", "own_label"]
@@ -93,6 +93,11 @@ def _may_retry(error: QuorateError, seconds_left: float, idempotent: bool) -> bo
     return is_safe and seconds_left > RETRY_MARGIN_SECONDS
 
 
+def _send_barrier(engine: Any, seconds: float) -> Answer:
+    answer: Answer = engine.barrier(seconds)
+    return answer
+
+
 def _queue_was_full(outcomes: list[Any]) -> bool:
     """Whether the queue refused a whole piece, so that none of its commands was applied."""
     return bool(outcomes) and all(isinstance(outcome, Overloaded) for outcome in outcomes)
@@ -101,7 +106,7 @@ def _queue_was_full(outcomes: list[Any]) -> bool:
 class NativeBackend(BaseBackend):
     """A :class:`~quorate.client.backend.Backend` over the native loop of a node or client, the *engine*.
 
-    :meth:`write`, :meth:`direct_session` and :meth:`get` are compiled, in ``_requests.pyx``.
+    The first attempt of a write or a query is compiled, in ``_requests.pyx``.
     """
 
     capabilities: Final = QUORATE
@@ -218,12 +223,23 @@ class NativeBackend(BaseBackend):
                 raise
             yield Pause(RETRY_SECONDS)
 
-    def _query_again(self, error: QuorateError, body: bytes, seconds_left: float) -> Flow[Any]:
-        """Repeat a query whose first attempt has failed, or raise the error of that attempt."""
+    def _pause_before_retry(self, error: QuorateError, seconds_left: float) -> Pause:
+        """Return the pause after a read that has failed, or raise its error."""
         if not _may_retry(error, seconds_left, True):
             raise error
-        yield Pause(RETRY_SECONDS)
+        return Pause(RETRY_SECONDS)
+
+    def _query_again(self, error: QuorateError, body: bytes, seconds_left: float) -> Flow[Any]:
+        """Repeat a query whose first attempt has failed, or raise the error of that attempt."""
+        yield self._pause_before_retry(error, seconds_left)
         return (yield from self._ask(Kind.QUERY, body, seconds_left - RETRY_SECONDS))
+
+    def _explain_refused_keys(self, error: QuorateError) -> None:
+        """Raise a clearer error if a node has refused to read several keys."""
+        if type(error) is InvalidArgument:
+            raise Unsupported("the node's release cannot read several keys at once; upgrade all nodes") from None
+        if type(error) is Rejected and not self._closed:
+            raise LimitExceeded("the rows have more than 32 MiB together; read fewer keys at once") from None
 
     def _ask(self, kind: Kind, body: bytes, timeout: float) -> Flow[Any]:
         """Send a request that changes nothing."""
@@ -332,11 +348,11 @@ class NativeBackend(BaseBackend):
 
     def barrier(self, timeout: float) -> Flow[int]:
         """See :class:`~quorate.client.backend.Backend`."""
-        answer = yield from self._request(lambda engine, seconds: engine.barrier(seconds), timeout, idempotent=True)
+        answer = yield from self._request(_send_barrier, timeout, idempotent=True)
         revision: int = answer[0]
         return revision
 
-    def copy(self) -> Reader | None:
+    def copy(self) -> Copy | None:
         """See :class:`~quorate.client.backend.Backend`."""
         return None
 
@@ -345,13 +361,13 @@ class NativeBackend(BaseBackend):
     ) -> Flow[Rows]:
         """See :class:`~quorate.client.backend.Backend`."""
         body = messages.range_query(start, end, limit=limit, bytes_most=ANSWER_BYTES, local=local)
-        revision, more, rows = yield from self._read(Kind.QUERY, body, _store.decode_range, timeout)
+        revision, more, rows = yield from self._query(body, _store.decode_range, timeout)
         return Rows(rows, more, revision)  # type: ignore[arg-type]
 
     def count(self, start: bytes, end: bytes, local: bool, timeout: float) -> Flow[int]:
         """See :class:`~quorate.client.backend.Backend`."""
         body = messages.count_query(start, end, local=local)
-        return (yield from self._read(Kind.QUERY, body, _store.decode_count, timeout))[1]
+        return (yield from self._query(body, _store.decode_count, timeout))[1]
 
     def expiries(self, keys: Sequence[bytes], local: bool, timeout: float) -> Flow[dict[bytes, Expiry | None]]:
         """See :class:`~quorate.client.backend.Backend`."""
@@ -359,7 +375,7 @@ class NativeBackend(BaseBackend):
         done = 0
         while done < len(keys):
             body = messages.expiries_query(keys[done], messages.prefix_end(keys[-1]), len(keys) - done, local=local)
-            page = yield from self._read(Kind.QUERY, body, messages.decode_expiries, timeout)
+            page = yield from self._query(body, messages.decode_expiries, timeout)
             if not page:
                 break
             expiries |= page

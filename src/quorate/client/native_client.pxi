@@ -479,6 +479,16 @@ cdef class NativeClient:
         return connected
 
     @property
+    def revision(self):
+        """The newest revision that a caller may have seen. No local read returns an older state."""
+        return atomic_load64(&self.loop.revision)
+
+    @property
+    def age(self):
+        """Seconds since a leader confirmed :attr:`revision`, or infinity."""
+        return seconds_since(atomic_load64(&self.loop.confirmed_at))
+
+    @property
     def rollbacks(self) -> int:
         """How often the client has found that the cluster went back in time."""
         if not self.forked:

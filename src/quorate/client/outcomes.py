@@ -7,8 +7,6 @@ command changed nothing.
 
 from __future__ import annotations
 
-import struct
-from collections.abc import Callable
 from typing import Final
 
 from quorate.errors import (
@@ -36,7 +34,6 @@ __all__ = [
     "error_of",
     "invalid_answer",
     "member_error",
-    "revision_of",
 ]
 
 RETRY_MARGIN_SECONDS: Final = 0.05
@@ -174,15 +171,6 @@ def checked(result: Result) -> Result:
 def invalid_answer(error: InvalidArgument) -> ConnectionLost:
     """Return the exception for an answer that cannot be decoded."""
     return ConnectionLost(f"invalid answer from the node: {error}")
-
-
-_unpack_head: Callable[[bytes], tuple[int, int]] = struct.Struct("<BxQ").unpack_from
-
-
-def revision_of(index: int, result: bytes) -> int:
-    """Return the revision of a write from its encoded result. Raises the error if the write was refused."""
-    status, revision = _unpack_head(result)
-    return revision if status == 0 else checked(Result.decode(result)).revision  # 0 is Status.OK
 
 
 def check_repeatable(lost: SessionLost, seconds_left: float) -> None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import atexit
+import math
 import threading
 import weakref
 from collections.abc import Callable
-from typing import Any, Final, final
+from typing import Any, Final
 
 from quorate._process.forks import after_fork
 from quorate.client._client import NativeClient
@@ -24,7 +25,6 @@ __all__ = ["RemoteBackend"]
 _backends: Final[weakref.WeakSet[RemoteBackend]] = weakref.WeakSet()
 
 
-@final
 class RemoteBackend(NativeBackend):
     """A :class:`~quorate.client.backend.Backend` over the network.
 
@@ -58,6 +58,11 @@ class RemoteBackend(NativeBackend):
     def rollbacks(self) -> int:
         """See :class:`NativeBackend`."""
         return 0 if self._native is None else self._native.rollbacks
+
+    @property
+    def age(self) -> float:
+        """See :class:`~quorate.client.backend.Backend`."""
+        return math.inf if self._native is None else self._native.age
 
     def _engine(self) -> Any:
         return self._native or self._reconnect()

@@ -97,7 +97,7 @@ cdef bint revision_verified(ClientLoop *loop, uint32_t round, uint64_t expected,
         loop.failed_round = round
         give_up_history(loop, expected, last)
     if restored or last > loop.revision:
-        loop.revision = last
+        atomic_store64(&loop.revision, last)
     for i in range(loop.inflight.size()):
         inflight = &loop.inflight[i]
         if not inflight.used or inflight.request == NULL or (inflight.verify_round >= round and not restored):

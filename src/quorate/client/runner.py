@@ -1,7 +1,7 @@
 """Runs flows in an event loop of asyncio. No thread waits for a request, and one wake-up serves all answers that have
 arrived.
 
-One runner serves one client in one event loop. This file attaches it to the loop, closes it, and handles failed writes.
+One runner serves one client in one event loop. This file attaches it to the loop, and closes it.
 """
 
 from __future__ import annotations
@@ -10,24 +10,14 @@ import asyncio
 import contextlib
 import weakref
 from collections.abc import Callable
-from typing import Any, Protocol, final
+from typing import Any, final
 
 from quorate.client._requests import BaseRunner, LoopAnswers
 from quorate.client.flow import Flow
-from quorate.client.outcomes import check_repeatable, checked
-from quorate.engine._engine import ClientSession, Completions
-from quorate.errors import ConfigError, ConnectionLost, QuorateError, SessionLost
-from quorate.store.views import Result
+from quorate.engine._engine import Completions
+from quorate.errors import ConfigError, ConnectionLost
 
 __all__ = ["AsyncRunner", "in_thread"]
-
-
-class Writable(Protocol):
-    """The part of a :class:`~quorate.client.backend.Backend` that :meth:`AsyncRunner.write` uses."""
-
-    def direct_session(self, command: bytes) -> ClientSession | None: ...
-
-    def write(self, command: bytes, timeout: float) -> Flow[Result]: ...
 
 
 @final
@@ -69,16 +59,6 @@ class AsyncRunner(BaseRunner):
             future.set_result(end.value)
             return future
         return loop.create_task(BaseRunner.run(self, flow, step))
-
-    async def _write_with_flow(
-        self, backend: Writable, command: bytes, timeout: float, error: QuorateError | None
-    ) -> int:
-        """Finish a :meth:`write` that cannot use the shared session directly, or that has failed with ``error``."""
-        if error is not None:
-            if not isinstance(error, SessionLost):
-                raise error
-            check_repeatable(error, timeout)
-        return checked(await BaseRunner.run(self, backend.write(command, timeout))).revision
 
     def close(self) -> None:
         """End the runner. Flows that still wait raise ConnectionLost. A second call does nothing."""

@@ -4,6 +4,7 @@ The structs and functions are listed by file, in the order in which ``_engine.py
 of ``clock_microseconds()``, unless a name says otherwise. Every field of a new struct is zero, unless a function sets it.
 """
 
+from libc.math cimport INFINITY
 from libc.stdint cimport int64_t, uint16_t, uint32_t, uint64_t, uint8_t
 from libcpp cimport bool as cbool
 from libcpp.deque cimport deque
@@ -122,6 +123,11 @@ cdef object take_exception()
 cdef void failure_keep(void *owner) noexcept nogil
 cdef object failure_of(void *owner)
 cdef int failure_forget(void *owner) except -1
+
+cdef inline double seconds_since(uint64_t time_us) noexcept nogil:
+    """Return the seconds since a time of clock_microseconds(). The time 0 is infinitely long ago."""
+    return (clock_microseconds() - time_us) / 1e6 if time_us else INFINITY
+
 
 # connection.pxi: the output of a connection
 
@@ -393,6 +399,7 @@ cdef cppclass NativeSession:
     uint8_t state             # ClientSessionState
     uint8_t loss              # SessionLoss
     uint64_t session_id       # in the cluster; 0 until it is open
+    uint8_t has_commands      # false only if `commands` is empty
     uint64_t deadline         # the session is certainly alive until then; 0: it is not
     # Atomic; written by any thread.
     uint64_t limit            # the holder gives the session up at this time, even if it is renewed
@@ -419,6 +426,7 @@ cdef cppclass NativeSession:
     size_t next_to_send       # commands before it are sent or done
     size_t awaited            # commands whose caller waits
     uint64_t weight           # of the numbered commands
+    uint64_t result_bytes     # about the largest body among the latest results
     uint32_t window           # how many results the cluster retains
     uint32_t in_flight        # requests without an answer
 

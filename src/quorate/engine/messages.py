@@ -6,6 +6,7 @@ A node in this process gets the same bytes as one over a connection.
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
@@ -39,6 +40,7 @@ __all__ = [
     "digest_query",
     "expiries_query",
     "key_query",
+    "keys_query",
     "permit_names_query",
     "permit_query",
     "prefix_end",
@@ -94,6 +96,11 @@ def _query(kind: int, local: bool, min_revision: int) -> bytes:
 def key_query(key: bytes, *, local: bool = False, min_revision: int = 0) -> bytes:
     """Read a key. ``local``: from this node, once it has applied ``min_revision``; else linearizable."""
     return _query(1, local, min_revision) + _name(key)
+
+
+def keys_query(keys: Sequence[bytes], *, local: bool = False) -> bytes:
+    """Read several keys at one revision."""
+    return _query(12, local, 0) + struct.pack("<H", len(keys)) + b"".join(map(_name, keys))
 
 
 def range_query(

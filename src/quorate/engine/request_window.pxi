@@ -12,6 +12,10 @@ If a caller stops waiting, it gets what is known: the outcome is unknown if any 
 command did not happen, and an empty transaction takes its number, so that the following ones can continue. It also takes the
 number of a command that a node has refused for good, whatever became of earlier transmissions.
 
+The store also limits the bytes of those results. Since version 7, it holds back a session that exceeds them, and the client only
+estimates from the latest results how many commands will fit. An older store would drop the data instead, so there each command
+counts with its *weight*, the most that it can return.
+
 A full disk refuses all commands but those that free something, so these must not wait behind the others: see window_make_way.
 
 This file neither sends nor keeps sessions alive: it returns the next command to send, and processes the answers.
@@ -22,6 +26,7 @@ cdef enum:
     STATUS_GAP = 33
     STATUS_BELOW_MARK = 34
     STATUS_WINDOW_FULL = 35
+    STORE_VERSION_HELD_BACK = 7  # as in store/sessions.pxi
     RETAINED_BYTES_MAX = 65536  # of the results of one session, unless the cluster has another limit
 
 cdef uint64_t PAUSE_MIN_US = 1000
@@ -133,6 +138,8 @@ cdef void advance_mark(ClientSessions *sessions, NativeSession *session) noexcep
         sessions.queued -= 1
         if session.next_to_send:
             session.next_to_send -= 1
+    if session.commands.empty():
+        atomic_store8(&session.has_commands, False)
 
 
 cdef void window_end(
@@ -246,6 +253,7 @@ cdef int window_answered(
     reported = load_le64(result.bytes + RESULT_NUMBER)
     if status < STATUS_SESSION_LOST:
         session.backoff_us = 0
+        session.result_bytes = max(<uint64_t> (result.length - RESULT_HEAD), session.result_bytes * 7 // 8)
         transmission.result = NULL
         answer_command(session, command, OUTCOME_DONE, transmission, result)
         command.state = COMMAND_DONE
@@ -296,6 +304,7 @@ cdef int window_add(ClientSessions *sessions, NativeSession *session, Request *r
     cdef size_t i
     memset(&command, 0, sizeof(command))
     command.request = request
+    atomic_store8(&session.has_commands, True)
     if request.kind == REQUEST_SESSION_COMMAND:
         command.command = request.command
         request.command = NULL
@@ -368,6 +377,12 @@ cdef int window_make_way(ClientSessions *sessions, NativeSession *session) excep
     return 0
 
 
+cdef bint has_room_for_result(const NativeSession *session, const SessionCommand *command) noexcept nogil:
+    if session.open_result.length > RESULT_HEAD and session.open_result.bytes[RESULT_HEAD] >= STORE_VERSION_HELD_BACK:
+        return session.next_to_send * session.result_bytes <= RETAINED_BYTES_MAX
+    return session.next_to_send < session.numbered or not session.weight or session.weight + command.weight <= RETAINED_BYTES_MAX
+
+
 cdef int window_prepare_next(ClientSessions *sessions, NativeSession *session) except -1 nogil:
     cdef SessionCommand *command
     cdef buffer *copy
@@ -381,8 +396,7 @@ cdef int window_prepare_next(ClientSessions *sessions, NativeSession *session) e
     if session.is_closing and not session.awaited:
         return 0  # no caller waits for the rest
     command = &session.commands[session.next_to_send]
-    if (session.next_to_send == session.numbered and session.weight
-            and session.weight + command.weight > RETAINED_BYTES_MAX):
+    if not has_room_for_result(session, command):
         return 0
     if command.is_shared:
         # The earlier transmission may still be read, and contains an old mark.

@@ -26,20 +26,17 @@ _NOTHING: Final[Any] = object()
 class Live[T]:
     """A value that is replaced as a whole."""
 
-    __slots__ = ("closed", "listeners", "revision", "value")
+    __slots__ = ("closed", "listeners", "value")
 
     def __init__(self, value: T) -> None:
         self.value = value
-        self.revision = 0
         self.closed = False
         self.listeners: list[Callable[[T, T], object]] = []
 
-    def publish(self, value: T, revision: int) -> None:
-        """Replace the value and notify the listeners, if it has changed."""
-        old, self.revision = self.value, revision
-        if value != old or repr(value) != repr(old):  # 1 == True, but they are different settings
-            self.value = value
-            self._notify(old, value)
+    def publish(self, value: T) -> None:
+        """Replace the value by another one, and notify the listeners."""
+        old, self.value = self.value, value
+        self._notify(old, value)
 
     def close(self) -> None:
         """Mark the value as final, which ends all iterations."""

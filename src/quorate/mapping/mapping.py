@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import functools
 import logging
+import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from types import TracebackType
 from typing import Any, final
 
+from quorate.client.flow import Flow
 from quorate.client.keys import Key
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.mapping.follower import Changes, PrefixFollower
@@ -47,6 +49,8 @@ class _Settings[T]:
         self.live: Live[T] = Live(None)  # type: ignore[arg-type]  # the first read sets the value
         self.set_value: Callable[[T], None] = lambda value: None
         self.errors: dict[str, ConfigError] = {}
+        self.revision = 0
+        self._context = context
         self._table: SettingsTable[T] = SettingsTable(self.prefix, shape_of(type))
         self.follower = PrefixFollower(context, self.prefix.encode(errors="surrogateescape"), spawner, self)
 
@@ -58,7 +62,15 @@ class _Settings[T]:
             if str(before.get(key)) != str(error):
                 _log.warning("%s; the last good value stays in force", error)
         self.set_value(table.value)  # before the callbacks, so that they see the new value
-        self.live.publish(table.value, revision)
+        self.revision = revision
+        if table.value is not self.live.value:
+            self.live.publish(table.value)
+
+    def wait_for(self, revision: int, timeout: float | None) -> Flow[None]:
+        if isinstance(revision, bool) or not isinstance(revision, int) or revision < 0:
+            raise InvalidArgument(f"invalid revision {revision!r}: expected the integer that a write has returned")
+        yield from self.follower.wait_for(revision, self._context.seconds(timeout))
+        self.revision = max(self.revision, revision)
 
     def is_needed(self) -> bool:
         return True  # until it is closed
@@ -111,7 +123,12 @@ class LiveMappingView[T](Mapping[str, Any]):
     @property
     def revision(self) -> int:
         """The revision of the cluster that the settings show."""
-        return self._live.revision
+        return self._settings.revision
+
+    @property
+    def age(self) -> float:
+        """Seconds since a leader confirmed that the settings are current. Above 10, the cluster cannot be reached."""
+        return time.monotonic() - self._settings.follower.confirmed_at
 
     @property
     def errors(self) -> dict[str, ConfigError]:
@@ -149,7 +166,7 @@ class LiveMappingView[T](Mapping[str, Any]):
     __hash__ = object.__hash__
 
     def __repr__(self) -> str:
-        state = "closed" if self._live.closed else f"revision {self._live.revision}"
+        state = "closed" if self._live.closed else f"revision {self.revision}"
         errors = f", {len(self._settings.errors)} errors" if self._settings.errors else ""
         return f"<{type(self).__name__} {self._settings.prefix!r}, {state}{errors}>"
 
@@ -180,6 +197,14 @@ class AsyncLiveMapping[T](LiveMappingView[T]):
         settings: _Settings[Any] = _Settings(context, prefix, type, TaskSpawner(runner))
         await runner.run(settings.follower.start(timeout))
         return AsyncLiveMapping(settings, runner)
+
+    async def wait_for(self, revision: int, *, timeout: float | None = None) -> None:
+        """Wait until the settings have the write with this revision, and all before it.
+
+        If that write is invalid, it is then in :attr:`errors`. Raises RequestTimeout after ``timeout`` seconds, or the
+        client's own timeout.
+        """
+        await self._runner.run(self._settings.wait_for(revision, timeout))
 
     def watch(self) -> AsyncUpdates[T]:
         """Return an iterator over the current settings and each later version."""

@@ -23,6 +23,7 @@ from quorate._switches import parse_boolean
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.mapping.notation import advice, construct, rewritten
 from quorate.mapping.text import plain, text_of
+from quorate.mapping.versions import DELETED, Versions, apply, is_same
 from quorate.values import models
 
 __all__ = ["Plain", "Shape", "shape_of"]
@@ -42,12 +43,18 @@ class Shape(Protocol):
     def decode(self, prefix: str, key: str, value: bytes) -> Any:
         """Decode one value. Raises ConfigError that names the key and the cause."""
 
-    def build(self, prefix: str, values: Mapping[str, Any]) -> Any:
-        """Build the settings object from decoded values. Raises ConfigError."""
+    def change(self, prefix: str, changes: Mapping[str, Any]) -> Any:
+        """Apply decoded values and DELETED, and return the settings object: a new one if it differs from the last.
+
+        After an exception, such as ConfigError, nothing has changed.
+        """
 
 
 class Plain:
     """A dictionary of plain values by key."""
+
+    def __init__(self) -> None:
+        self._versions = Versions()
 
     def decode(self, prefix: str, key: str, value: bytes) -> Any:
         text = text_of(value, prefix + key)
@@ -56,8 +63,8 @@ class Plain:
         except ValueError as error:
             raise _invalid_setting(prefix + key, text, str(error)) from None
 
-    def build(self, prefix: str, values: Mapping[str, Any]) -> dict[str, Any]:
-        return dict(values)
+    def change(self, prefix: str, changes: Mapping[str, Any]) -> dict[str, Any]:
+        return self._versions.change(changes)
 
 
 def shape_of(type: Any) -> Shape:
@@ -78,11 +85,11 @@ def shape_of(type: Any) -> Shape:
             f"invalid type {type!r}: expected a msgspec.Struct, a dataclass, a TypedDict, a pydantic model, or "
             "dict[str, ...]"
         )
-    return _Typed(type, msgspec, from_plain)
+    return (_Dictionary if typing.get_origin(type) is dict else _Object)(type, msgspec, from_plain)
 
 
 class _Typed:
-    """An object of one type, converted by msgspec."""
+    """Settings of one type, converted by msgspec."""
 
     def __init__(self, type: Any, msgspec: Any, from_plain: Callable[[Any, Any], Any] | None) -> None:
         self._from_plain = from_plain
@@ -167,9 +174,11 @@ class _Typed:
                     return convert(str(truth).lower(), field_type, strict=False)
             raise
 
-    def build(self, prefix: str, values: Mapping[str, Any]) -> Any:
-        if len(self._field_cache) > 2 * len(values) + _SPARE_KEYS:
+    def _limit_cache(self, count: int) -> None:
+        if len(self._field_cache) > 2 * count + _SPARE_KEYS:
             self._field_cache.clear()  # most of its keys were deleted
+
+    def _tree_of(self, prefix: str, values: Mapping[str, Any]) -> dict[str, Any]:
         tree: dict[str, Any] = {}
         for key in sorted(values):
             (*parents, name), field_type = self._field_of(key)
@@ -181,11 +190,82 @@ class _Typed:
                 if not isinstance(branch, dict):
                     parent_key = prefix + "/".join(parents[:depth])
                     raise ConfigError(f"{parent_key} and {prefix}{key} are both set; delete one of them")
-            branch[name] = values[key]
+            value = values[key]
+            branch[name] = dict(value) if type(value) is dict else value  # keys below this one are added to it
+        return tree
+
+    def _build(self, prefix: str, tree: dict[str, Any]) -> Any:
         try:
             return self._msgspec.convert(tree, self._type, strict=False, dec_hook=self._construct)
         except ValueError as error:
             raise ConfigError(_with_keys(prefix, str(error))) from None
+
+
+class _Dictionary(_Typed):
+    """A ``dict[...]``. Its entries do not depend on each other, so a change converts only its own."""
+
+    def __init__(self, type: Any, msgspec: Any, from_plain: Callable[[Any, Any], Any] | None) -> None:
+        super().__init__(type, msgspec, from_plain)
+        self._versions = Versions()
+        self._entries: dict[str, tuple[Any, dict[str, Any]]] = {}  # by name: the converted name, and decoded values
+        self._count = 0  # of the values of all entries
+
+    def change(self, prefix: str, changes: Mapping[str, Any]) -> Any:
+        self._limit_cache(self._count)
+        touched: dict[str, dict[str, Any]] = {}
+        for key in sorted(changes):
+            name = self._field_of(key)[0][0]
+            if name not in touched:
+                touched[name] = dict(self._entries[name][1]) if name in self._entries else {}
+            apply(touched[name], {key: changes[key]})
+        built = {name: self._build(prefix, self._tree_of(prefix, values)) for name, values in touched.items()}
+        converted: dict[Any, Any] = {}
+        for name, values in touched.items():
+            if (old := self._entries.pop(name, None)) is not None:
+                self._count -= len(old[1])
+                converted.setdefault(old[0], DELETED)
+            for converted_name, value in built[name].items():
+                self._entries[name] = (converted_name, values)
+                self._count += len(values)
+                converted[converted_name] = value
+        return self._versions.change(converted)
+
+
+class _Object(_Typed):
+    """An object with fields. Its class may check them together, so each change converts all of them."""
+
+    def __init__(self, type: Any, msgspec: Any, from_plain: Callable[[Any, Any], Any] | None) -> None:
+        super().__init__(type, msgspec, from_plain)
+        self._values: dict[str, Any] = {}
+        self._tree: dict[str, Any] | None = None  # of those values; None after a failure
+        self._object: Any = None
+
+    def change(self, prefix: str, changes: Mapping[str, Any]) -> Any:
+        self._limit_cache(len(self._values))
+        tree, self._tree = self._tree, None
+        if tree is None or not all(self._change_in_place(tree, *change) for change in changes.items()):
+            apply(values := dict(self._values), changes)
+            tree = self._tree_of(prefix, values)
+        built = self._build(prefix, tree)
+        apply(self._values, changes)
+        self._tree = tree
+        if not is_same(self._object, built):
+            self._object = built
+        return self._object
+
+    def _change_in_place(self, tree: dict[str, Any], key: str, value: Any) -> bool:
+        """Change an entry of a dictionary field that has other entries too. Return False for any other change."""
+        (*parents, name), _ = self._field_of(key)
+        branch: Any = tree
+        for depth, parent in enumerate(parents, 1):
+            if (branch := branch.get(parent)) is None or "/".join(parents[:depth]) in self._values:
+                return False
+        if not parents or len(branch) < 2 or typing.get_origin(self._parents(key)[-1]) is not dict:
+            return False
+        if isinstance(branch.get(name), dict) or isinstance(value, dict):  # other keys may lie below it
+            return False
+        apply(branch, {name: value})
+        return True
 
 
 def _kinds(type: Any) -> list[Any]:

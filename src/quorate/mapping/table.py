@@ -12,13 +12,13 @@ from typing import Any, Final
 from quorate.errors import ConfigError
 from quorate.mapping.follower import Changes
 from quorate.mapping.shapes import Shape
+from quorate.mapping.versions import DELETED
 
 __all__ = ["SettingsTable"]
 
 
 INTERNAL_PREFIX: Final = b".quorate/"
 """Keys of recipes, which a mapping of a whole namespace does not show."""
-_DELETED: Final = object()
 
 
 class SettingsTable[T]:
@@ -31,8 +31,7 @@ class SettingsTable[T]:
         self._prefix = prefix
         self._shape = shape
         self._is_new = True
-        self._values: dict[str, Any] = {}
-        self._pending: dict[str, tuple[int, Any]] = {}  # (revision, decoded value, _DELETED or error) by key
+        self._pending: dict[str, tuple[int, Any]] = {}  # (revision, decoded value, DELETED or error) by key
 
     def apply(self, changes: Changes) -> None:
         """Apply changes. The first call raises ConfigError for an invalid value: there is no good one to keep."""
@@ -40,7 +39,7 @@ class SettingsTable[T]:
             if name and (self._prefix or not name.startswith(INTERNAL_PREFIX)):
                 key = name.decode(errors="backslashreplace")
                 is_folder = key.endswith("/") and not value  # Consul's web interface writes such a key
-                self._pending[key] = (revision, _DELETED if value is None or is_folder else self._decode(key, value))
+                self._pending[key] = (revision, DELETED if value is None or is_folder else self._decode(key, value))
         self.errors = {
             self._prefix + key: outcome
             for key, (_, outcome) in self._pending.items()
@@ -68,17 +67,14 @@ class SettingsTable[T]:
 
     def _commit(self, changes: Mapping[str, tuple[int, Any]]) -> None:
         """Put changes into effect. Raises ConfigError if the settings object cannot be built with them."""
-        values = self._values | {key: outcome for key, (_, outcome) in changes.items()}
-        values = {key: value for key, value in values.items() if value is not _DELETED}
         try:
-            self.value = self._shape.build(self._prefix, values)
+            self.value = self._shape.change(self._prefix, {key: outcome for key, (_, outcome) in changes.items()})
         except ConfigError:
             raise
         except Exception as error:  # from a __post_init__ of the program, for example
             raise ConfigError(
                 f"the settings {self._prefix} cannot be used: their class raised {error!r}; correct the last change"
             ) from error
-        self._values = values
         for key in changes:
             del self._pending[key]
 

@@ -36,6 +36,7 @@ cdef extern from "request.h" nogil:
         QUERY_PERMIT_NAMES
         QUERY_DIGEST
         QUERY_EXPIRIES
+        QUERY_KEYS
     ctypedef struct ask_frame:
         uint64_t id
         uint32_t patience_ms
@@ -56,6 +57,7 @@ cdef extern from "request.h" nogil:
         uint64_t index
         view start
         view end
+        view keys
         uint32_t limit
         uint32_t bytes_most
         uint8_t local
@@ -74,6 +76,7 @@ cdef extern from "request.h" nogil:
         uint64_t min_revision
     int request_ask(const void *bytes, size_t length, ask_frame *out)
     int request_hello(const void *bytes, size_t length, client_hello *out)
+    int request_next_key(view *keys, view *key)
     int request_query(const void *bytes, size_t length, query *out)
     int request_watch(const void *bytes, size_t length, watch_request *out)
     int request_await(const void *bytes, size_t length, await_request *out)

@@ -283,6 +283,7 @@ cdef cppclass Clients:
 # Requests that went into the core as one event.
 cdef cppclass Batch:
     vector[Request *] requests
+    uint64_t began_at
     uint64_t expires_at
     cbool read
     uint64_t forwarded       # id of the leader that has it and has not answered; 0: it was not forwarded
@@ -311,6 +312,11 @@ cdef cppclass Requests:
     uint64_t doubt_until             # then the outcome of batches in doubt is reported as unknown; 0: there are none
     multimap[uint64_t, PendingProposal] proposals # by index
     uint64_t proposals_expiry        # none of them expires before
+
+cdef cppclass Confirmation:
+    int is_wanted                    # atomic; set by the Python object of the node
+    uint64_t at                      # atomic: the store has all that was acknowledged before this time; 0: unknown
+    uint64_t asked_at                # when the node began its own latest read
 
 cdef cppclass Applied:
     uint64_t index                   # of the last entry that the store has applied
@@ -923,7 +929,8 @@ cdef cppclass Loop:
     LoopThread thread             # loop*.pxi
     Stepping raft                 # loop*.pxi
     Disk disk                     # disk.pxi
-    Requests requests             # proposals.pxi, apply.pxi, answers.pxi
+    Requests requests             # proposals.pxi, apply.pxi, answers.pxi, confirmation.pxi
+    Confirmation confirmation     # confirmation.pxi
     Applied applied               # apply.pxi
     Queries queries               # queries.pxi, waiters.pxi, answers.pxi
     WatchedRanges watched_ranges  # watched_ranges.pxi

@@ -351,6 +351,7 @@ include "native/requests/waiters.pxi"            # requests that wait until the 
 include "native/requests/watched_ranges.pxi"     # which changes in the history belong to watched keys
 include "native/requests/counts.pxi"             # counts of large ranges, spread over turns
 include "native/requests/queries.pxi"            # reads, watches and status, answered from the store
+include "native/requests/confirmation.pxi"       # when a leader last confirmed the copy of the store
 include "native/requests/proposals.pxi"          # from requests to log entries
 include "native/requests/apply.pxi"              # from committed entries to the store, and to answers
 

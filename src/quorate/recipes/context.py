@@ -14,13 +14,12 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, NoReturn, Protocol, final
 
+from quorate.client._requests import BaseThreadRunner
 from quorate.client.backend import Backend
 from quorate.client.callbacks import CallbackThread, await_fully, refuse_unfinished
 from quorate.client.flow import Flow, Future, Pause, Step, run, wait_for
-from quorate.client.outcomes import check_repeatable, checked, revision_of
 from quorate.client.runner import AsyncRunner, in_thread
-from quorate.engine.shutdown import rest_if_over
-from quorate.errors import QuorateError, RequestTimeout, SessionLost
+from quorate.errors import RequestTimeout
 from quorate.recipes.ordered_calls import TaskSequence
 from quorate.recipes.release_queue import ReleaseQueue
 from quorate.recipes.spare_sessions import SpareSessions
@@ -95,37 +94,13 @@ class Notifier(Protocol):
 
 
 @final
-class ThreadRunner:
+class ThreadRunner(BaseThreadRunner):
     """Carries flows out in the calling thread. Callbacks run in threads of their own."""
 
     can_await: Final = False
 
     def __init__(self) -> None:
         self._notify_futures = self.in_order()
-
-    def run[T](self, flow: Flow[T]) -> T:
-        """Return the result of a flow. The flow has ended when this returns, however the wait ended."""
-        try:
-            return run(flow)
-        except BaseException:
-            # Ctrl-C between two steps: the flow still waits, and may have something to take back.
-            flow.close()
-            raise
-
-    def write(self, backend: Backend, command: bytes, timeout: float) -> int:
-        """Send a command of its own, and return the revision. Like :meth:`AsyncRunner.write`, this avoids a flow."""
-        session = backend.direct_session(command)
-        if session is not None:
-            begun = time.monotonic()
-            try:
-                return revision_of(*wait_for(session.submit(command, timeout), None))
-            except QuorateError as error:
-                rest_if_over()
-                if not isinstance(error, SessionLost):
-                    raise
-                timeout -= time.monotonic() - begun
-                check_repeatable(error, timeout)
-        return checked(self.run(backend.write(command, timeout))).revision
 
     def notify(self, callback: Callable[..., Any], *arguments: Any) -> None:
         """Call a callback at once, without waiting for other callbacks. Log what it raises."""

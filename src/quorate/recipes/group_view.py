@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final, final
 
+from quorate.client.confirmations import range_barrier
 from quorate.client.flow import Flow
 from quorate.client.rollback import HistoryMark
 from quorate.recipes.context import RecipeContext
@@ -146,11 +147,8 @@ class GroupView:
     def confirm(self, timeout: float) -> Flow[list[Change]]:
         """Return the changes up to the leader's revision. The answer of a node that is cut off confirms nothing."""
         began = time.monotonic()
-        backend = self._context.backend
-        if (range_barrier := getattr(backend, "range_barrier", None)) is None:
-            revision = yield from backend.barrier(timeout)
-        else:  # the watches of other services do not follow the revisions of other keys
-            revision = yield from range_barrier(self._start, self._end, self.revision, len(self.members), timeout)
+        backend, count = self._context.backend, len(self.members)
+        revision = yield from range_barrier(backend, self._start, self._end, self.revision, count, timeout)
         self._barrier = (revision, began)
         self._note_progress()
         changes: list[Change] = []

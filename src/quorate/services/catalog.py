@@ -5,7 +5,9 @@ These classes replace `KeyListing` and `PrefixFollower`. The Consul backend make
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import math
 import os
 import threading
 import time
@@ -17,7 +19,14 @@ from quorate.backends.consul.catalog import Catalog, check_metadata
 from quorate.client.flow import Flow, Pause
 from quorate.engine.shutdown import is_over
 from quorate.errors import QuorateError
-from quorate.mapping.follower import DEBOUNCE_SECONDS, LONG_POLL_SECONDS, RETRY_SECONDS, KeyChange, Subscriber
+from quorate.mapping.follower import (
+    CONFIRM_SECONDS,
+    DEBOUNCE_SECONDS,
+    IDLE_SECONDS,
+    RETRY_SECONDS,
+    KeyChange,
+    Subscriber,
+)
 from quorate.mapping.spawner import Spawner
 from quorate.mapping.wakeup import Wakeup
 from quorate.recipes.context import RecipeContext
@@ -96,6 +105,7 @@ class CatalogFollower:
 
     def __init__(self, context: RecipeContext, service: str | None, spawner: Spawner, subscriber: Subscriber) -> None:
         self.closed = False
+        self.confirmed_at = -math.inf
         self._context = context
         self._service = service
         self._spawner = spawner
@@ -122,10 +132,12 @@ class CatalogFollower:
         self._subscriber.on_close()
 
     def _read(self, timeout: float | None) -> Flow[None]:
+        began = time.monotonic()
         rows = yield from read_rows(self._context, self._service, timeout)
         if rows != self._rows:
             self._subscriber.apply(dict.fromkeys(self._rows, KeyChange(None, 0)) | rows, 0)
             self._rows = rows
+        self.confirmed_at = began
 
     def _wait(self, seen: tuple[int, ...]) -> Flow[tuple[int, ...]]:
         """Return the next version. The query blocks a thread of its own."""
@@ -139,7 +151,11 @@ class CatalogFollower:
             wakeup.set()
 
         self._spawner.call(lambda: seen if self.closed else catalog.wait(connection, self._service, seen), done)
-        yield from wakeup.wait()
+        while not outcomes:
+            yield from wakeup.wait(CONFIRM_SECONDS)
+            if not outcomes and not self.closed:
+                with contextlib.suppress(QuorateError):  # a query that waits confirms nothing
+                    yield from self._read(None)
         if isinstance(outcomes[0], Exception):
             return ()  # the next read finds another agent, or raises the cause
         return tuple(outcomes[0])
@@ -150,7 +166,7 @@ class CatalogFollower:
             self._subscriber.on_fork()
         seen: tuple[int, ...] = ()
         has_warned = False
-        idle_check_at = time.monotonic() + LONG_POLL_SECONDS
+        idle_check_at = time.monotonic() + IDLE_SECONDS
         while not self.closed:
             version = yield from self._wait(seen)
             try:
@@ -164,7 +180,7 @@ class CatalogFollower:
                     _log.warning("cannot follow the catalog of Consul; trying again: %s", error)
                 seen, has_warned = (), True
             if time.monotonic() >= idle_check_at:
-                idle_check_at = time.monotonic() + LONG_POLL_SECONDS
+                idle_check_at = time.monotonic() + IDLE_SECONDS
                 if not self._subscriber.is_needed():
                     self.close()
             if not self.closed:

@@ -11,9 +11,9 @@ from typing import Final, Protocol, final
 from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow
 from quorate.client.keys import key_of
-from quorate.client.outcomes import checked
 from quorate.errors import QuorateError, SessionLost
 from quorate.recipes.context import RecipeContext
+from quorate.recipes.names import transact
 from quorate.services.instance import Instance, encoded, prefix_of
 from quorate.store import commands
 
@@ -76,8 +76,8 @@ class KeyListing:
                 label = f"service {instance.service} at {instance}"[:200]
                 session = self._session = yield from backend.open_session(self._ttl, label, seconds)
                 backend.on_session_event(session, on_session_event)
-            command = commands.put(self._key, encoded(instance), session=session.session, owned=True)
-            checked((yield from backend.write(command, seconds, session)))
+            put = commands.do_put(self._key, encoded(instance), owned=True)
+            yield from transact(self._context, [], [put], seconds, session)
             self._is_written = True
         except SessionLost:
             self._is_lost = True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping
 from types import ModuleType
 from typing import Any, Final, Literal, final
@@ -14,6 +15,7 @@ from quorate.errors import InvalidArgument, Unreachable
 from quorate.mapping.follower import Changes, PrefixFollower, read_prefix
 from quorate.mapping.live import AsyncUpdates, Live
 from quorate.mapping.spawner import Spawner, TaskSpawner
+from quorate.mapping.versions import is_same
 from quorate.recipes.context import RecipeContext, TaskRunner
 from quorate.recipes.opening import opening
 from quorate.recipes.options import lease_of
@@ -57,7 +59,8 @@ class _ServiceCache:
 
     def apply(self, changes: Changes, revision: int) -> None:
         self._directory.apply(changes)
-        self.live.publish(self._directory.all(), revision)
+        if not is_same(self.live.value, instances := self._directory.all()):
+            self.live.publish(instances)
         self._pickers = {}
 
     def is_needed(self) -> bool:
@@ -110,6 +113,15 @@ class _Services:
         self._spawner = spawner
         self._caches: dict[str | None, _ServiceCache] = {}
         self._registrars: list[Registrar] = []  # so that a registration lives as long as its client
+
+    @property
+    def age(self) -> float:
+        """Seconds since a leader confirmed the oldest copy that :meth:`pick` and :meth:`watch` use; 0 if there is none.
+
+        Above 10, the cluster cannot be reached.
+        """
+        now, followers = time.monotonic(), [cache.follower for cache in list(self._caches.values())]
+        return max((now - follower.confirmed_at for follower in followers if not follower.closed), default=0.0)
 
     def _follow(self, service: str | None, timeout: float | None) -> Flow[_ServiceCache]:
         cache = self._caches.get(service)

@@ -119,6 +119,18 @@ def decode_key(bytes data not None, size_t skip=0) -> tuple[int, KeyValue | None
     return revision, key
 
 
+def decode_keys(bytes data not None, size_t skip=0) -> tuple[int, list[KeyValue | None]]:
+    """Return (revision, the key or None for each key that was asked for)."""
+    cdef Cursor cursor
+    cdef uint64_t revision = 0
+    cdef list rows = []
+    begin_answer(&cursor, data)
+    while cursor.left:
+        revision = u64(&cursor)
+        rows.append(decode_key_value(&cursor, skip) if u8(&cursor) else None)
+    return revision, rows
+
+
 cdef list decode_rows(Cursor *cursor, bint keys_only, size_t skip):
     cdef list rows = []
     cdef uint32_t i

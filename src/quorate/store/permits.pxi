@@ -314,13 +314,15 @@ cdef uint32_t check_value(StoreState *store, uint64_t length, uint64_t before) n
     """Return the limit that a value of a holder or waiter would exceed, or 0.
 
     A place without a value is accepted even if the store is too large, because clients need locks to make room. Their number
-    is limited.
+    is limited. Since store version 7 a value may use the reserve, so that a restarted candidate can be elected.
     """
+    cdef Growth growth
     if store.cluster_version < 3 or length <= before:
         return 0
-    if forest_bytes(store.trees) + length - before > store.limits[<int> LIMIT_STORE_BYTES]:
+    growth.reserve = store.cluster_version >= 7
+    if forest_bytes(store.trees) + length - before > size_limit(store, LIMIT_STORE_BYTES, &growth):
         return LIMIT_STORE_BYTES
-    if store.client != NULL and store.client.bytes + length - before > store.limits[<int> LIMIT_CLIENT_BYTES]:
+    if store.client != NULL and store.client.bytes + length - before > size_limit(store, LIMIT_CLIENT_BYTES, &growth):
         return LIMIT_CLIENT_BYTES
     return 0
 

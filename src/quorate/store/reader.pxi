@@ -48,6 +48,18 @@ cdef class KeyValue:
             raise InvalidArgument(f"cannot remove {length} bytes from the key {self.key!r}: it is shorter")
         return key_value(item_retain(self.row), self.skip + length)
 
+    def __copy__(self) -> KeyValue:
+        """Return an equal row that does not refer to the memory of a store."""
+        cdef item *row = item_new(item_key(self.row), self.row.key_length, self.row.value_length)
+        if row == NULL:
+            raise MemoryError("out of memory for a KeyValue")
+        memcpy(item_value_to_fill(row), item_value(self.row), self.row.value_length)
+        row.create_revision = self.row.create_revision
+        row.mod_revision = self.row.mod_revision
+        row.version = self.row.version
+        row.session = self.row.session
+        return key_value(row, self.skip)
+
     @property
     def value(self) -> bytes:
         return bytes_of(item_value(self.row), self.row.value_length)
@@ -81,7 +93,7 @@ cdef class KeyValue:
         cdef const item *a = self.row
         cdef const item *b = (<KeyValue> other).row
         return (
-            a.length == b.length and a.key_length == b.key_length and a.create_revision == b.create_revision
+            a.value_length == b.value_length and a.key_length == b.key_length and a.create_revision == b.create_revision
             and self.skip == (<KeyValue> other).skip and a.mod_revision == b.mod_revision and a.version == b.version
             and a.session == b.session and memcmp(item_key(a), item_key(b), a.key_length + a.value_length) == 0
         )
@@ -224,6 +236,31 @@ cdef class Reader:
             item_retain(row)
         forest_unpin(self.trees, ticket)
         return None if row == NULL else key_value(row, 0)
+
+    def get_many(self, list keys not None) -> tuple[int, list[KeyValue | None]]:
+        """Return a revision, and each key or None as it was then."""
+        cdef vector[view] names
+        cdef vector[const item *] rows
+        cdef const tree_version *version
+        cdef uint64_t revision
+        cdef uint32_t ticket
+        cdef size_t i, count = len(keys)
+        cdef list found = [None] * count
+        names.resize(count)
+        rows.resize(count)
+        for i in range(count):
+            view_of(keys[i], &names[i])
+        version = forest_pin(self.trees, &ticket)
+        revision = version.revision
+        for i in range(count):
+            rows[i] = tree_get(version.roots[<int> KEYS], names[i].bytes, names[i].length)
+            if rows[i] != NULL:
+                item_retain(rows[i])
+        forest_unpin(self.trees, ticket)
+        for i in range(count):
+            if rows[i] != NULL:
+                found[i] = key_value(rows[i], 0)
+        return revision, found
 
     def value(self, object key) -> bytes | None:
         """Return the value of a key, or None: :meth:`get` without the revisions."""

@@ -7,9 +7,17 @@ The leader measures the time to live (`deadlines.pxi`) and proposes an entry tha
 removes the session's permits, keys and results. The counters of a session are in memory, and written to its row before each
 publication.
 
+The results of a session have a limit in bytes. Since store version 7, the store itself holds back a session that is above it,
+and so retains every result that is not too large by itself. Before, a client had to assume that any read fills the limit, and
+send such commands one at a time. The result of opening a session has the store version, so that a client knows which rule holds.
+
     SESSIONS  session -> u32 ttl_ms; u64 opened_ms, applied, mark; 16 bytes nonce; u8 length and label
     RESULTS   session, number -> the encoded result
 """
+
+cdef enum:
+    STORE_VERSION_HELD_BACK = 7
+
 
 cdef inline void result_key(uint8_t *out, uint64_t session, uint64_t number) noexcept nogil:
     store_be64(out, session)
@@ -65,7 +73,7 @@ cdef int session_admit(StoreState *store, const command *cmd, Outcome *out, sink
         result_key(key, session.id, cmd.number)
         row = forest_get(store.trees, RESULTS, key, 16)
         offset = results.length
-        if sink_put(results, item_value(row), row.value_length) < 0:
+        if sink_put(results, item_value(row), RESULT_HEAD if item_value(row)[1] & SHORT else row.value_length) < 0:
             no_memory()
         results.bytes[offset + 1] |= REPLAYED
         return ANSWERED
@@ -73,7 +81,9 @@ cdef int session_admit(StoreState *store, const command *cmd, Outcome *out, sink
         out.status = GAP
         out.number = session.applied + 1
         return REFUSED
-    if cmd.number - session.mark > store.limits[<int> LIMIT_SESSION_RESULTS]:
+    if cmd.number - session.mark > store.limits[<int> LIMIT_SESSION_RESULTS] or (
+        session.result_bytes > store.limits[<int> LIMIT_SESSION_RESULT_BYTES] and store.cluster_version >= STORE_VERSION_HELD_BACK
+    ):
         out.status = WINDOW_FULL
         out.number = store.limits[<int> LIMIT_SESSION_RESULTS]
         return REFUSED
@@ -81,19 +91,23 @@ cdef int session_admit(StoreState *store, const command *cmd, Outcome *out, sink
 
 
 cdef int session_retain(StoreState *store, const command *cmd, const uint8_t *result, size_t length) except -1 nogil:
+    """Retain a result. One that does not fit is marked SHORT, and is replayed without the data that the request read."""
     cdef uint8_t key[16]
-    cdef uint8_t cut[RESULT_HEAD]
     cdef Session *session = session_of(store, cmd.session)
-    cdef size_t body = length - RESULT_HEAD
+    cdef uint64_t limit = store.limits[<int> LIMIT_SESSION_RESULT_BYTES]
+    cdef bint holds_back = store.cluster_version >= STORE_VERSION_HELD_BACK
     mark_dirty(store, session)
     session.applied = cmd.number
     result_key(key, session.id, cmd.number)
-    if session.result_bytes + body > store.limits[<int> LIMIT_SESSION_RESULT_BYTES]:
-        # Retain the result without the data that the request read. Every node does so for the same request.
-        memcpy(cut, result, RESULT_HEAD)
-        cut[1] |= SHORT
-        return row_put(store, RESULTS, key, 16, cut, RESULT_HEAD)
-    session.result_bytes += body
+    if length - RESULT_HEAD + (0 if holds_back else session.result_bytes) > limit:
+        # A body above the limit holds the session back, which bounds its large answers too.
+        length = RESULT_HEAD + (limit + 1 if holds_back else 0)
+        store.body.length = 0
+        if sink_put(&store.body, result, length) < 0:
+            no_memory()
+        store.body.bytes[1] |= SHORT
+        result = store.body.bytes
+    session.result_bytes += length - RESULT_HEAD
     return row_put(store, RESULTS, key, 16, result, <uint32_t> length)
 
 
@@ -125,12 +139,18 @@ cdef int add_session(StoreState *store, Session *session) except -1 nogil:
     return 0
 
 
+cdef int report_store_version(StoreState *store) except -1 nogil:
+    if store.cluster_version >= STORE_VERSION_HELD_BACK and sink_u8(&store.body, store.cluster_version) < 0:
+        no_memory()
+    return 0
+
+
 cdef int apply_session_open(StoreState *store, const command *cmd, Outcome *out) except -1 nogil:
     cdef Session *session = session_of_nonce(store, cmd.nonce.bytes)
     if session != NULL:
         out.flags |= REPLAYED
         out.number = session.id
-        return 0
+        return report_store_version(store)
     out.status = LIMIT
     if cmd.ttl_ms < store.limits[<int> LIMIT_SESSION_TTL_MIN_MS]:
         out.number = LIMIT_SESSION_TTL_MIN_MS
@@ -146,6 +166,7 @@ cdef int apply_session_open(StoreState *store, const command *cmd, Outcome *out)
         out.number = LIMIT_CLIENT_SESSIONS
         return 0
     out.status = OK
+    report_store_version(store)
     session = <Session *> calloc(1, sizeof(Session))
     if session == NULL:
         no_memory()

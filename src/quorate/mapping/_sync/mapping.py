@@ -41,6 +41,14 @@ class LiveMapping[T](LiveMappingView[T]):
         runner.run(settings.follower.start(timeout))
         return LiveMapping(settings, runner)
 
+    def wait_for(self, revision: int, *, timeout: float | None = None) -> None:
+        """Wait until the settings have the write with this revision, and all before it.
+
+        If that write is invalid, it is then in :attr:`errors`. Raises RequestTimeout after ``timeout`` seconds, or the
+        client's own timeout.
+        """
+        self._runner.run(self._settings.wait_for(revision, timeout))
+
     def watch(self) -> Updates[T]:
         """Return an iterator over the current settings and each later version."""
         return Updates(self._live, self._runner, self)

@@ -287,6 +287,7 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
     continue_counts(loop)
     take_requests(loop)
     process_renewals(loop)
+    confirmation_tick(loop, woke)
     step_own_events(loop)
     limit_backups(loop)  # before a received snapshot can replace the store that they hold
     snapshots_tick(loop)

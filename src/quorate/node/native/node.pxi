@@ -493,6 +493,15 @@ cdef class NodeRun:
         return flag_get(&self.loop.applied.has_caught_up) != 0
 
     @property
+    def age(self):
+        """Seconds since a leader confirmed the copy of the store, or infinity. See :meth:`keep_confirmed`."""
+        return seconds_since(atomic_load64(&self.loop.confirmation.at))
+
+    def keep_confirmed(self):
+        """Have a leader confirm the copy once a second from now on, also without requests."""
+        flag_set(&self.loop.confirmation.is_wanted)
+
+    @property
     def failed(self):
         """The exception that crashed the node, or None."""
         if not self.forked:

@@ -42,6 +42,7 @@ cdef int submit_batch(Loop *loop, Batch *batch, Event *event) except -1 nogil:
         return 0
     event.type = READ_INDEX if batch.read else PROPOSE
     event.id = new_id(loop)
+    batch.began_at = clock_microseconds()
     loop.requests.batches[event.id] = batch[0]
     batch.requests.clear()
     batch.expires_at = 0
@@ -343,6 +344,7 @@ cdef int end_doubts(Loop *loop) except -1 nogil:
 cdef int finish_reads(Loop *loop, Batch *batch, uint64_t index) except -1 nogil:
     """Answer reads: this node has applied everything that was acknowledged anywhere before they were asked."""
     cdef size_t i
+    note_confirmation(loop, batch.began_at)
     for i in range(batch.requests.size()):
         if batch.requests[i].kind == REQUEST_READ:
             answer(loop, batch.requests[i], OUTCOME_DONE, index + loop.store.revision_offset)

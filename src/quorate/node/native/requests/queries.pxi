@@ -29,6 +29,15 @@ cdef uint64_t POLL_MIN_US = 1000  # the shortest timeout of a client's request; 
 # Answers
 
 
+cdef int read_keys(const tree_version *version, view keys, sink *out) noexcept nogil:
+    """Read several keys, until the answer is too long to be sent. Return 0, or -1 if there is no memory."""
+    cdef view key
+    while out.length <= RESULT_BYTES_MAX and request_next_key(&keys, &key):
+        if read_key(version, key, out) < 0:
+            return -1
+    return 0
+
+
 cdef int answer_query(Loop *loop, Request *request, const query *decoded) except -1 nogil:
     """Read from the published version, which has everything that is applied."""
     cdef StoreState *store = loop.store
@@ -49,6 +58,8 @@ cdef int answer_query(Loop *loop, Request *request, const query *decoded) except
         loop.queries.produced += store.clients.size() * CLIENT_RANK_COST
     elif decoded.what == QUERY_KEY:
         short = read_key(version, decoded.start, out) < 0
+    elif decoded.what == QUERY_KEYS:
+        short = read_keys(version, decoded.keys, out) < 0
     elif decoded.what == QUERY_RANGE:
         bytes_most = min(decoded.bytes_most, <uint32_t>ROW_BYTES_PER_ANSWER)
         short = read_range(version, decoded.start, decoded.end, decoded.limit, decoded.keys_only, bytes_most, out) < 0
@@ -69,6 +80,10 @@ cdef int answer_query(Loop *loop, Request *request, const query *decoded) except
     forest_unpin(store.trees, ticket)
     if short:
         return refuse_for_memory(loop, request)
+    if out.length > RESULT_BYTES_MAX:
+        loop.queries.produced += out.length
+        sink_free(out)
+        return refuse_query(loop, request, OUTCOME_REFUSED)
     if answer_fits(request, out.length):
         return answer_bytes(loop, request, out)
     # Only the buffer that all answers share was used so far. The read is repeated when there is room.
