@@ -75,6 +75,12 @@ int rights_of_query(rights_check *check, const void *body, size_t length) {
     switch (request.what) {
     case QUERY_KEY:
     case QUERY_PERMIT: return may_use(check, 0, request.start);
+    case QUERY_KEYS:
+        for (view key; request_next_key(&request.keys, &key);) {
+            const int right = may_use(check, 0, key);
+            if (right != RIGHT_GRANTED) return right;
+        }
+        return RIGHT_GRANTED;
     case QUERY_EXPIRIES:
     case QUERY_PERMIT_NAMES:
     case QUERY_RANGE:

@@ -61,8 +61,11 @@ def test_copies_age_during_an_outage_and_max_age_refuses_them(nodes, monkeypatch
 def test_node_that_has_never_caught_up_has_no_age_and_answers_no_local_read():
     listener, absent = free_sockets(2)
     members = {name: f"127.0.0.1:{each.getsockname()[1]}" for name, each in zip("ab", (listener, absent), strict=True)}
-    with absent, quorate.Node("a", members=members, listen=listener, durability="memory") as node:
-        with node.client() as client:
-            assert client.age == math.inf
-            with pytest.raises(NoQuorum, match="never caught up"):
-                client.get_many(["k"], consistency="local", timeout=0.05)
+    with (
+        absent,
+        quorate.Node("a", members=members, listen=listener, durability="memory") as node,
+        node.client() as client,
+    ):
+        assert client.age == math.inf
+        with pytest.raises(NoQuorum, match="never caught up"):
+            client.get_many(["k"], consistency="local", timeout=0.05)

@@ -31,13 +31,17 @@ def test_local_reads_send_no_request_and_see_own_writes(data_dir):
 
 
 def test_local_reads_go_on_when_the_node_moves(data_dir):
-    with quorate.Node("a", data_dir=data_dir, shared=True) as first, first.client() as client:
-        with quorate.Node("a", data_dir=data_dir, shared=True) as second, second.client() as other:
-            revision = other.put("k", b"new", timeout=30)
-            until(lambda: client.get("k", consistency="local"))
-            first.stop()
-            assert client.get("k", consistency="local", timeout=30).mod_revision == revision
-            assert second.running
+    with (
+        quorate.Node("a", data_dir=data_dir, shared=True) as first,
+        first.client() as client,
+        quorate.Node("a", data_dir=data_dir, shared=True) as second,
+        second.client() as other,
+    ):
+        revision = other.put("k", b"new", timeout=30)
+        until(lambda: client.get("k", consistency="local"))
+        first.stop()
+        assert client.get("k", consistency="local", timeout=30).mod_revision == revision
+        assert second.running
 
 
 def test_rows_stay_valid_in_a_forked_child(data_dir):

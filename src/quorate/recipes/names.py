@@ -24,7 +24,7 @@ from quorate.client.capabilities import QUORATE
 from quorate.client.flow import Flow, Pause
 from quorate.client.keys import Key, name_of
 from quorate.client.outcomes import checked
-from quorate.errors import Indeterminate, NoQuorum, NotLeader, Overloaded, Rejected, SessionLost
+from quorate.errors import Indeterminate, NoQuorum, NotLeader, Overloaded, Rejected, SessionLost, StoreFull
 from quorate.recipes.context import RecipeContext
 from quorate.recipes.undo import undo
 from quorate.store import commands
@@ -167,11 +167,19 @@ def transact(
     *,
     reserve: bool = False,
 ) -> Flow[Outcome]:
-    """Run a transaction without a second branch. With ``reserve`` it may use the reserve of a full store."""
+    """Run a transaction without a second branch. With ``reserve`` it may use the reserve of a full store.
+
+    One of a session does that by itself when it has to. Otherwise a restarted process could not take its place again,
+    although it needs no more room than its predecessor.
+    """
     reserve = reserve and (yield from has_reserve(context.backend, timeout))
     command = commands.transaction(when, then, session=0 if client_session is None else THIS_SESSION, reserve=reserve)
     try:
         result = checked((yield from context.backend.write(command, timeout, client_session)))
+    except StoreFull:
+        if reserve or client_session is None or not (yield from has_reserve(context.backend, timeout)):
+            raise
+        return (yield from transact(context, when, then, timeout, client_session, reserve=True))
     except SessionLost as lost:
         if client_session is not None:
             refused = context.backend.refusal(client_session)
