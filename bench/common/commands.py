@@ -12,6 +12,7 @@ SUBJECTS = {
         "cluster": ("coordination.cluster:main", "durable puts and linearizable reads, next to the floor"),
         "clients": ("coordination.clients:main", "1,024 asyncio tasks, put_many and reads through the public client"),
         "replicated": ("coordination.replicated_objects:main", "replicated objects, next to puts and PySyncObj"),
+        "partitions": ("coordination.partitions:main", "the owner of a key, a planned move and the idle cost"),
         "growth": ("coordination.growth:main", "how costs grow with the size of a cluster and of its data"),
     },
     "Components": {
