@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from quorate.aio import Client, Session
 from quorate.api import op
-from quorate.app.common.batches import guarded_rows_max, in_batches
+from quorate.app.common.batches import in_batches
 from quorate.app.core._core import slot_of
 from quorate.app.core.records.slots import Declaration, SlotId
 from quorate.app.placement.claims import create_claims, delete_claims
@@ -25,6 +25,7 @@ from quorate.app.stores.binding import Binding
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.app.transport.waiting import gather_all
 from quorate.backends.service import KeyReserved
+from quorate.recipes.claims import guarded_rows_max
 
 __all__ = ["CONVERTER", "POLL_SECONDS", "PROGRESS", "Bookmark", "Conversion", "Edit", "read_progress"]
 

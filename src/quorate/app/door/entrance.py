@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from quorate.aio import Client, Session
 from quorate.api import op
-from quorate.app.common.batches import guarded_rows_max, in_batches
+from quorate.app.common.batches import in_batches
 from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.slots import Declaration
 from quorate.app.door.conversion import CONVERTER, POLL_SECONDS, PROGRESS, Conversion, read_progress
@@ -33,6 +33,7 @@ from quorate.app.stores.binding import RECORD, Binding, StoreRecord, read_record
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.backends.service import KeyReserved
 from quorate.errors import ConfigError
+from quorate.recipes.claims import guarded_rows_max
 
 __all__ = ["convert", "describe_conversion", "refuse_old_workers"]
 

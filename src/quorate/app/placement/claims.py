@@ -1,4 +1,4 @@
-"""The transactions that create and delete claims.
+"""Creates, deletes and replaces the claims of slots, with the transactions of `recipes/claims.py`.
 
 They are encoded directly, because a large app moves thousands of claims at each deployment, and building and checking
 an ``op`` for each would be a third of that work.
@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Final, cast
 
 from quorate.aio import Client, Session
 from quorate.api import op
-from quorate.app.common.batches import ZOOKEEPER_GUARDED_ROWS_MAX, guarded_rows_max, in_batches
+from quorate.app.common.batches import in_batches
 from quorate.app.core.records.slots import CLAIMS, SlotId, claim_key
 from quorate.app.stores.reserve import with_reserve
 from quorate.errors import QuorateError
+from quorate.recipes.claims import ZOOKEEPER_GUARDED_ROWS_MAX, claiming, guarded_rows_max, has_token, releasing
 from quorate.store import KeyValue, commands
 
 if TYPE_CHECKING:
@@ -33,16 +34,13 @@ Only these services can replace a claim: a put recreates a key that another sess
 
 async def create_claims(client: Client, session: Session, slot_ids: Sequence[SlotId], worker: str) -> int:
     """Claim slots for a worker, and return their epoch. If any of them has a claim, change nothing and return 0."""
-    keys, owner = _full_keys(client, slot_ids), worker.encode()
-    conditions = [commands.compare(key, "version", "==", 0) for key in keys]
-    return await _commit(client, session, conditions, [commands.do_put(key, owner, owned=True) for key in keys])
+    return await _commit(client, session, *claiming(_full_keys(client, slot_ids), worker))
 
 
 async def delete_claims(client: Client, session: Session, epochs: Mapping[SlotId, int]) -> bool:
     """Delete claims if all of them still have these epochs. Otherwise delete none, and return False."""
     keys = dict(zip(_full_keys(client, list(epochs)), epochs.values(), strict=True))
-    conditions = [commands.compare(key, "create_revision", "==", epoch) for key, epoch in keys.items()]
-    return bool(await _commit(client, session, conditions, [commands.do_delete(key) for key in keys]))
+    return bool(await _commit(client, session, *releasing(keys)))
 
 
 async def replace_claims(
@@ -55,7 +53,7 @@ async def replace_claims(
 
     async def replace(slot_ids: list[SlotId]) -> dict[SlotId, int]:
         keys = dict(zip(_full_keys(client, slot_ids), slot_ids, strict=True))
-        conditions = [commands.compare(key, "create_revision", "==", epochs[slot_id]) for key, slot_id in keys.items()]
+        conditions = [has_token(key, epochs[slot_id]) for key, slot_id in keys.items()]
         writes = [commands.do_put(key, worker.encode(), owned=True) for key in keys]
         try:
             epoch = await _commit(client, session, conditions, writes)

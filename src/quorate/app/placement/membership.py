@@ -22,7 +22,7 @@ import msgspec
 
 from quorate.aio import Client, Session
 from quorate.api import op
-from quorate.app.common.batches import guarded_rows_max, in_batches
+from quorate.app.common.batches import in_batches
 from quorate.app.common.repeats import Repeats
 from quorate.app.core.records.slots import Claim, Declaration, Offer, SlotId
 from quorate.app.core.records.wire import HandOver, Reply, SendAnswer
@@ -45,6 +45,7 @@ from quorate.app.transport.stamps import BLANK_STAMP
 from quorate.backends.service import KeyReserved, NoSpace
 from quorate.client.backend import ClientSession
 from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected, SessionLost, StoreFull, Unsupported
+from quorate.recipes.claims import guarded_rows_max
 
 __all__ = ["Membership", "check_declarations"]
 

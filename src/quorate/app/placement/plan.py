@@ -21,11 +21,12 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final
 
-from quorate.app.common.batches import guarded_rows_max, in_batches
+from quorate.app.common.batches import in_batches
 from quorate.app.core.records.slots import Declaration, Slot, SlotId
 from quorate.app.placement.jobs import place_jobs, without_outdated
 from quorate.app.placement.table import PLANS, Candidates, Table, Worker
 from quorate.client.capabilities import QUORATE, Capabilities
+from quorate.recipes.claims import guarded_rows_max
 from quorate.ring import Rendezvous, SlotMap
 from quorate.ring._member import stored_member
 
