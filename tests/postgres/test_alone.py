@@ -62,7 +62,7 @@ def test_app_moves_from_nodes_and_back_without_a_copy(postgres, url, address):
             deposit(new, url)
         row = postgres.sql(f"SELECT xmin, ctid FROM {role_of(url)}.quorate_heads")
         options = ["--url", new] + ["--store", url] * (new == nodes)
-        assert "now belongs to this cluster" in asyncio.run(command("adopt", "ledger", *options))
+        assert "now belongs to this cluster" in asyncio.run(command("adopt", "ledger", "--leave-enqueued", *options))
         assert postgres.sql(f"SELECT xmin, ctid FROM {role_of(url)}.quorate_heads") == row
         assert deposit(new, url) == balance
         with pytest.raises(ConfigError, match="belongs to another cluster"):

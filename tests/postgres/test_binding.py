@@ -82,7 +82,11 @@ def test_database_is_handed_to_a_new_cluster(postgres, url, tmp_path):
     def hand_over():
         with pytest.raises(ConfigError, match=r"belongs to another cluster.*quorate app adopt ledger"):
             deposit(new, store)
-        subprocess.run([*QUORATE, "app", "adopt", "ledger", "--url", new, "--store", store], check=True, cwd=tmp_path)
+        subprocess.run(
+            [*QUORATE, "app", "adopt", "ledger", "--url", new, "--store", store, "--leave-enqueued"],
+            check=True,
+            cwd=tmp_path,
+        )
         with pytest.raises(ConfigError, match="8 slots"):
             deposit(new, store, slots=16)
         assert deposit(new, store) == 2

@@ -42,7 +42,7 @@ def test_renamed_schema_is_refused_until_it_is_adopted_as_such(postgres, url, ad
         deposit(f"{url}-staging", staging)
     code, output = adopt(f"{url}-staging", staging)
     assert (code, "was renamed" in output) == (2, True)
-    assert adopt(f"{url}-staging", staging, "--renamed")[0] == 0
+    assert adopt(f"{url}-staging", staging, "--renamed", "--leave-enqueued")[0] == 0
     assert (deposit(f"{url}-staging", staging), deposit(url, production)) == (1, 101)
 
 

@@ -69,10 +69,8 @@ class TestTransfer(shared.TestTransfer):
         store, alias = postgres.store_url("itself"), pgbouncer.store_url("itself")
         deposit(url, store)
         run("migrate", "--store", store, "--to-store", alias, "--replace")
-        assert "adopt" in run(
-            "migrate", "--store", store, f"--to-url={url}-new", "--to-store", alias, "--replace", code=2
-        )
-        assert deposit(url, store) == 2
+        run("migrate", "--store", store, f"--to-url={url}-new", "--to-store", alias, "--replace")  # hands it over
+        assert deposit(f"{url}-new", store) == 2
 
     def test_outdated_backup_is_not_taken_for_the_database(self, run, url, postgres):
         original, backup = (f"{postgres.url.removesuffix('postgres')}{name}" for name in ("original", "backup"))

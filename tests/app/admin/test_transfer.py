@@ -119,13 +119,14 @@ class TestTransfer:
         run(*arguments, "--replace")
         check(f"{url}-new", target, 5)
 
-    def test_migration_to_another_cluster_leaves_the_source(self, run, url, new_store):
+    def test_migration_to_another_cluster_closes_the_source_and_keeps_its_state(self, run, url, new_store):
         source, target = new_store(), new_store()
         fill(url, source)
-        before = rows_of(url)
         run("migrate", "--store", source, f"--to-url={url}-new", "--to-store", target)
-        assert rows_of(url) == before
         check(f"{url}-new", target)
+        with pytest.raises(ConfigError, match="was migrated to"):
+            deposit(url, source)
+        run("adopt", "--store", source)
         check(url, source)
 
     def test_many_pages_and_slots_of_daemons_arrive_unchanged(self, run, new_store, tmp_path):

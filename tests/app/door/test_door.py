@@ -292,6 +292,6 @@ async def test_runs_in_a_custom_store_are_converted(shell):
 @in_event_loop
 async def test_adopted_database_is_converted(shell, url, store):
     async with old_app(shell, 3, store):
-        await asyncio.to_thread(shell.run, f"adopt old --store {store} --url {url}-new")
+        await asyncio.to_thread(shell.run, f"adopt old --store {store} --url {url}-new --leave-enqueued")
     async with app.run(f"{url}-new", store=store, ttl=PATIENCE):
         await continue_runs(3)

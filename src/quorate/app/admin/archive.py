@@ -66,6 +66,8 @@ class _Header(_Format, omit_defaults=True):
     releases_receipts: bool = False
     """Only old files have this, and only their checksum needs it."""
     needs_conversion: bool = False
+    epoch: int = 0
+    """See ``StoppedApp.highest_epoch``."""
 
 
 class _StrictDeclaration(Declaration, frozen=True, forbid_unknown_fields=True):
@@ -79,7 +81,7 @@ class _StrictHeader(msgspec.Struct):
 def _header_checksum(header: _Header) -> str:
     declarations = sorted((name, value.kind, value.slots) for name, value in header.components.items())
     more = () if header.version == 1 and not header.releases_receipts else (header.version, header.releases_receipts)
-    flags = (True,) if header.needs_conversion else ()
+    flags = filter(None, (header.needs_conversion, header.epoch))
     return xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode((header.app, declarations, *more, *flags)))
 
 
@@ -92,11 +94,12 @@ async def write_archive(
     components: dict[str, Declaration],
     pages: AsyncIterator[list[Row]],
     record: StoreRecord,
+    epoch: int = 0,
 ) -> None:
     """Write a file, compressed if its name ends with ``.gz``."""
     encoder, checksum = msgspec.json.Encoder(), Checksum()
     version = UNCONVERTED_VERSION if record.version == OLD_VERSION else VERSION
-    header = _Header("quorate-state", version, app, components, needs_conversion=record.needs_conversion)
+    header = _Header("quorate-state", version, app, components, needs_conversion=record.needs_conversion, epoch=epoch)
     header.checksum = _header_checksum(header)
     with gzip.open(path, "wb", compresslevel=3) if path.suffix.lower() == ".gz" else path.open("wb") as file:
         file.write(encoder.encode_lines([header]))
@@ -120,6 +123,7 @@ class Archive:
             msgspec.json.decode(line, type=_StrictHeader)
         self.components: Final = {name: unmarked(stored) for name, stored in header.components.items()}
         self.has_old_data: Final = version < VERSION or header.needs_conversion
+        self.epoch: Final = header.epoch
         self._is_header_verified = header.checksum is not None
         if header.checksum is None:
             self._check_declarations()

@@ -10,6 +10,8 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
 from quorate.aio import Client
+from quorate.api import op
+from quorate.app.common.batches import guarded_rows_max, in_batches
 from quorate.app.placement.table import HAS_INCOMING
 from quorate.app.state.store import Row
 from quorate.app.tasks.intake.enqueuing import store_with_client
@@ -17,7 +19,7 @@ from quorate.app.tasks.intake.listing import open_row_reader
 from quorate.app.tasks.intake.rows import INCOMING
 from quorate.client.keys import prefix_end
 
-__all__ = ["dump_incoming", "is_incoming", "restore_incoming"]
+__all__ = ["delete_incoming", "dump_incoming", "is_incoming", "restore_incoming"]
 
 COMPONENT: Final = INCOMING.decode()
 """Stands in for the component of such a row. No component can have this name."""
@@ -45,3 +47,10 @@ async def restore_incoming(client: Client, rows: Sequence[Row]) -> int:
         await client.put(HAS_INCOMING, b"")
         await store_with_client(client, incoming, None)
     return len(incoming)
+
+
+async def delete_incoming(client: Client) -> None:
+    """Delete the rows, because another cluster has them now."""
+    async for rows in dump_incoming(client):
+        for batch in in_batches(rows, guarded_rows_max(client.capabilities)):
+            await client.transaction().then(*(op.delete(INCOMING + row.key) for row in batch)).commit()

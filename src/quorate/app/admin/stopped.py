@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from quorate.aio import Client
 from quorate.api import op
+from quorate.app.admin.incoming import dump_incoming
 from quorate.app.common.batches import in_batches
 from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.slots import Declaration
@@ -19,6 +20,7 @@ from quorate.app.door.conversion import CONVERTER
 from quorate.app.placement.claims import find_lingering_owner
 from quorate.app.placement.table import (
     COMPONENTS,
+    HAS_INCOMING,
     IMPORTED,
     PLANS,
     PROCESSES,
@@ -48,6 +50,8 @@ class StoppedApp:
         """Set before :meth:`begin` if the new state may need a conversion."""
         self.postpones_expiry = False
         """Set if the state comes from outside this cluster, which counts as a write of every key."""
+        self.earlier_epoch = 0
+        """The highest epoch that components may have seen where that state comes from, if it is known."""
         self.client = client.namespace(f".quorate/app/{name}/")
         """A client in the app's namespace."""
         self._revision = 0
@@ -95,21 +99,37 @@ class StoppedApp:
 
     async def begin(self, command: str, components: Mapping[str, Declaration], **changes: Any) -> None:
         """Keep workers from starting until :meth:`finish`, and then make changes to the record."""
+        await self._keep_workers_out(unfinished=command)
+        await self._declare({**components, **self.components})
+        # Delete the rows of all worker processes. Those processes opened an earlier generation of the store and can
+        # never rejoin, so no run should wait for their attempts.
+        await self._write_all([op.delete(row.key) for row in await self.client.range(prefix=PROCESSES)])
+        await self.update(**changes)
+
+    async def leave(self, destination: str) -> None:
+        """Keep workers from starting here, because the app moves to another cluster. :meth:`finish` undoes that."""
+        await self._keep_workers_out(moved_to=destination)
+
+    async def refuse_tasks(self) -> None:
+        """After :meth:`leave`, make ``enqueue`` fail. Its rows are final from now on."""
+        await self._write(op.delete(HAS_INCOMING))
+
+    async def _keep_workers_out(self, **changes: Any) -> None:
         before = self.record
         needs_conversion = self.gets_old_data or not before.is_converted
-        record = replace(before, version=FORMAT, needs_conversion=needs_conversion)
-        await self._write_record(replace(record, unfinished=command, generation=before.generation + 1))
+        record = replace(before, version=FORMAT, needs_conversion=needs_conversion, generation=before.generation + 1)
+        await self._write_record(replace(record, **changes))
         try:
             await self.check_stopped()  # see Binding.check()
         except Rejected:
             if before.identity:
                 await self._write_record(before)
             raise
-        await self._declare({**components, **self.components})
-        # Delete the rows of all worker processes. Those processes opened an earlier generation of the store and can
-        # never rejoin, so no run should wait for their attempts.
-        await self._write_all([op.delete(row.key) for row in await self.client.range(prefix=PROCESSES)])
-        await self.update(**changes)
+
+    async def highest_epoch(self) -> int:
+        """Return the highest epoch that components may have seen here, if it can be ahead of the clock, or else 0."""
+        offset = self.record.epoch_offset
+        return offset and offset + (await self.client.range(prefix=RECORD, limit=1)).revision
 
     async def update(self, **changes: Any) -> None:
         """Change fields of the record."""
@@ -127,8 +147,13 @@ class StoppedApp:
         if_missing = self.client.transaction().when(op.missing(SECRET))
         await commit_with_reserve(if_missing.then(op.put(SECRET, os.urandom(32))))
         if self.postpones_expiry:
-            await self._write(op.put(IMPORTED, str(time.time()).encode()))
-        await self.update(unfinished="", checksum="", **changes)
+            revision = await self._write(op.put(IMPORTED, str(time.time()).encode()))
+            # Revisions begin at the clock in microseconds, or lower, and grow more slowly than it.
+            earlier_epoch = max(self.earlier_epoch, int(time.time() * 1e6))
+            changes["epoch_offset"] = max(self.record.epoch_offset, earlier_epoch - revision)
+        if self.record.moved_to and await anext(dump_incoming(self.client), None):
+            await self._write(op.put(HAS_INCOMING, b""))
+        await self.update(unfinished="", checksum="", moved_to="", **changes)
 
     async def _declare(self, components: Mapping[str, Declaration]) -> None:
         await self._write_all([put_declaration(name, components[name]) for name in components])

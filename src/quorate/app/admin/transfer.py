@@ -2,6 +2,9 @@
 
 A copy reads its source once for a checksum, keeps workers out of the target, writes it, reads it back, and only then
 lets workers in. An interrupted copy is marked as such in the target, so a retry may delete it and start over.
+
+A move to another cluster closes the source to workers before the copy. It closes it to ``enqueue`` only when the rest
+has been copied, and then moves the enqueued tasks. So each task is either refused or moved.
 """
 
 from __future__ import annotations
@@ -15,12 +18,13 @@ from msgspec.structs import replace
 
 from quorate.app.admin.archive import Archive, Checksum, write_archive
 from quorate.app.admin.connection import listed
-from quorate.app.admin.incoming import dump_incoming, is_incoming, restore_incoming
+from quorate.app.admin.incoming import delete_incoming, dump_incoming, is_incoming, restore_incoming
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.common.entropy import random_id
 from quorate.app.core._core import slot_of
 from quorate.app.core.records.slots import Declaration
 from quorate.app.placement.copies import check_store_owner, check_store_workers
+from quorate.app.placement.table import PAUSES
 from quorate.app.state.store import BulkStore, Row
 from quorate.app.stores.binding import CLUSTER, StoreRecord
 from quorate.errors import ConfigError, InvalidArgument, Rejected, Unsupported
@@ -28,7 +32,7 @@ from quorate.limits import SLOTS_MAX
 from quorate.storage.whole_file import whole_file
 
 if TYPE_CHECKING:
-    from quorate.app.stores.postgres.catalog import Catalog
+    from quorate.app.stores.postgres.catalog import Catalog, Registration
 
 __all__ = ["Place", "Progress", "Transfer"]
 
@@ -43,6 +47,8 @@ class Place:
 
     app: StoppedApp
     catalog: Catalog | None
+    cluster: str = "another cluster"
+    """The cluster's URL without credentials."""
 
     @property
     def shown(self) -> str:
@@ -102,7 +108,7 @@ class Transfer:
                     incoming_count += len(rows)
                     yield rows
 
-            await write_archive(temporary, app.name, app.components, pages(), app.record)
+            await write_archive(temporary, app.name, app.components, pages(), app.record, await app.highest_epoch())
             await self._verify(Archive(temporary), str(expected), {})
             await source.app.check_stopped()
         return expected.rows + incoming_count
@@ -112,12 +118,14 @@ class Transfer:
         if not path.is_file():
             raise InvalidArgument(f"cannot import {path}: expected a regular file, because it is read twice")
         archive = Archive(path)
-        target.app.gets_old_data = archive.has_old_data
+        target.app.gets_old_data, target.app.earlier_epoch = archive.has_old_data, archive.epoch
         return await self._copy(archive, self._resized(archive.components), target, None)
 
     async def migrate(self, source: Place, target: Place) -> int:
         """Copy the state of an app to another store or cluster, or change its numbers of slots."""
         app = source.app
+        if target.app is app or app.record.moved_to != target.cluster:
+            app.record.check_present(app.name)
         is_same_store = await target.identity() == app.record.identity
         if target.app is app and is_same_store:
             if source.shown != target.shown and await source.identity() == app.record.identity:
@@ -125,38 +133,79 @@ class Transfer:
             return await self._change_slots(target)
         if target.app is not app or app.record.checksum:
             app.record.check_finished(app.name)
-        store = await source.open_state()
         if target.app is not app and await app.is_same(target.app):
             raise InvalidArgument("--to-url leads to the same cluster, or to a restored snapshot of it: omit --to-url")
+        target.app.gets_old_data, target.app.earlier_epoch = not app.record.is_converted, await app.highest_epoch()
         if is_same_store and target.catalog is not None:
-            raise InvalidArgument(
-                f"the state is in {target.shown} already: copy it to another store with --to-store, or hand it to the "
-                "new cluster with `quorate app adopt`"
-            )
-        target.app.gets_old_data = not app.record.is_converted
-        return await self._copy(store, self._resized(app.components), target, app)
+            count = await self._hand_over(source, target, target.catalog)
+        else:
+            count = await self._copy(await source.open_state(), self._resized(app.components), target, app)
+        if target.app is not app:
+            await delete_incoming(app.client)
+            await app.client.delete_range(prefix=PAUSES)
+        return count
 
-    async def adopt(self, target: Place, *, is_renamed: bool = False) -> None:
-        """Hand the state in a database to the target's cluster, and fence the workers of the previous cluster."""
+    async def _hand_over(self, source: Place, target: Place, catalog: Catalog) -> int:
+        """Move an app whose state stays in its database."""
+        if source.catalog is None:
+            raise source.app.record.other_store(source.app.name)
+        if await source.catalog.read_schema_identity() != await catalog.read_schema_identity():
+            raise InvalidArgument(
+                f"{target.shown} has a copy of the state: omit --to-store, or migrate to a new schema, or go on with "
+                "the copy by `quorate app adopt`"
+            )
+        registration, record = await self._find_adoptable(target, catalog), target.app.record
+        if registration.cluster != record.cluster and record.unfinished != "migrate":  # else it is handed over already
+            await source.open_state()
+        self._resized(registration.components)  # report a mistake before anything has changed
+        await source.app.leave(target.cluster)
+        await self._bind("migrate", target, catalog, registration, source.app)
+        return await self._change_slots(target)
+
+    async def adopt(self, target: Place, *, is_renamed: bool = False, may_leave_tasks: bool = False) -> None:
+        """Hand the state in a database to the target's cluster, and fence the workers of the previous cluster.
+
+        For an app that has left this cluster, that abandons the migration.
+        """
         app, catalog = target.app, target.catalog
+        if catalog is None and app.record.moved_to and app.record.identity == CLUSTER:
+            await app.finish()
+            return
         if catalog is None:
             raise InvalidArgument("no database to adopt: pass its URL with --store")
         if is_renamed:
             await catalog.follow_rename()
-        registration = await catalog.find()
+        registration = await self._find_adoptable(target, catalog)
+        is_own = registration.cluster in ("", app.record.cluster) or app.record.unfinished == "adopt"
+        if not (is_own or may_leave_tasks):
+            raise Rejected(
+                f"{target.shown} belongs to another cluster, which may hold enqueued tasks of the app {app.name}: move "
+                f"them too, by running `quorate app migrate {app.name} --to-url` with that cluster's URL. If it is "
+                "lost, or this database is a copy, add --leave-enqueued"
+            )
+        app.gets_old_data = True  # the database does not say whether its conversion has finished
+        await self._bind("adopt", target, catalog, registration, None)
+
+    async def _find_adoptable(self, target: Place, catalog: Catalog) -> Registration:
+        app, registration = target.app, await catalog.find()
         if registration is None:
             raise ConfigError(f"{target.shown} has no state of an app {app.name!r}: check the name and the schema")
         if not registration.is_complete:
             raise Rejected(f"an import or a migration into {target.shown} has not finished: repeat it")
         self._check_unbound(app, registration.identity)
         await check_store_workers(app.client, catalog)
-        cluster = random_id(16)
+        return registration
+
+    async def _bind(
+        self, command: str, target: Place, catalog: Catalog, registration: Registration, origin: StoppedApp | None
+    ) -> None:
+        app, cluster, components = target.app, random_id(16), registration.components
         app.postpones_expiry = True  # the former cluster may have known of an import
-        app.gets_old_data = True  # the database does not say whether its conversion has finished
-        components = registration.components
-        await app.begin("adopt", components, identity="")
+        await app.begin(command, components, identity="")
         await app.redeclare(components)
         await catalog.assign(registration, cluster, is_complete=True)
+        if origin is not None:
+            await _move_queues(origin, app)
         await app.finish(identity=registration.identity, shown=target.shown, cluster=cluster)
 
     # Copying
@@ -170,12 +219,20 @@ class Transfer:
             app.postpones_expiry = True
             self._check_unbound(app, await target.identity())
         expected = await self._measure(source)
-        if not self.may_replace and await self._is_occupied(target):
-            if not await self._is_copied(target, components, expected):
-                raise Rejected(f"{target.shown} has other state of the app {app.name}: add --replace to delete it")
+        is_copied = not self.may_replace and await self._is_occupied(target)
+        if is_copied and not await self._is_copied(target, components, expected):
+            raise Rejected(f"{target.shown} has other state of the app {app.name}: add --replace to delete it")
+        if origin is not None and origin is not app:
+            await origin.leave(target.cluster)
+        if is_copied:
+            if origin is not None:  # a worker may have come and gone since
+                await self._verify(source, str(expected), {})
             if catalog is not None:  # declare again: the earlier transfer may have stopped just before this
                 await catalog.declare(app.record.cluster, components)
-            return expected.rows + await _copy_incoming(source, origin, app)
+            incoming_count = await _copy_incoming(source, origin, app)
+            if app.record.moved_to:
+                await app.finish()
+            return expected.rows + incoming_count
 
         registration = None if catalog is None else await catalog.register()
         if catalog is not None:  # older tables have no place for index rows
@@ -201,8 +258,6 @@ class Transfer:
         incoming_count = await _copy_incoming(source, origin, app)
         if origin is app:  # done last, so that an aborted copy keeps the old slot counts
             await app.redeclare(components)
-        elif origin is not None:
-            await origin.check_stopped()
         if catalog is None or registration is None:
             await app.finish(identity=CLUSTER, shown=target.shown, cluster="", has_partial_copy=False)
         else:
@@ -310,8 +365,17 @@ async def _copy_incoming(source: BulkStore | Archive, origin: StoppedApp | None,
     """Add the enqueued tasks of a file, or of an app in another cluster, to the target. Return their number."""
     if origin is target:
         return 0
-    pages = source.dump() if origin is None else dump_incoming(origin.client)
-    return sum([await restore_incoming(target.client, rows) async for rows in pages])
+    if origin is not None:
+        return await _move_queues(origin, target)
+    return sum([await restore_incoming(target.client, rows) async for rows in source.dump()])
+
+
+async def _move_queues(origin: StoppedApp, target: StoppedApp) -> int:
+    """Copy the pauses of queues and the enqueued tasks of an app that has left. Return the number of tasks."""
+    for row in await origin.client.range(prefix=PAUSES):
+        await target.client.put(row.key, row.value)
+    await origin.refuse_tasks()
+    return sum([await restore_incoming(target.client, rows) async for rows in dump_incoming(origin.client)])
 
 
 def _placed(row: Row, components: Components) -> Row:

@@ -64,7 +64,8 @@ class Activation(Mailbox):
         state = StateView(owned.state.open(key, owned.describe(key)), owned.definition)
         Mailbox.__init__(self, environment, component, state)
         state.home = self
-        component.epoch, component.state, component._activation = owned.epoch, state, self
+        component.epoch = owned.epoch + environment.epoch_offset
+        component.state, component._activation = state, self
         self.owned = owned
         self.key = key
         self.ending: asyncio.Future[None] | None = None

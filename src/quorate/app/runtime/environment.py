@@ -24,5 +24,7 @@ class Environment:
     problems: Problems
     capacity: Capacity = field(default_factory=Capacity)
     clock_offsets: ClockOffsets = field(default_factory=ClockOffsets)
+    epoch_offset: int = 0
+    """See :class:`StoreRecord`."""
     used: dict[Any, None] | None = None
     """In a test, the instances that were created or invoked. Only these can be busy, so the test skips the rest."""

@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from quorate.backends.postgres.service import Postgres
 
 __all__ = [
-    "CLUSTER", "OLD_VERSION", "RECORD", "VARIABLE", "Binding", "StoreRecord", "open_catalog", "open_store",
-    "postgres_of", "read_record", "store_of",
+    "CLUSTER", "OLD_VERSION", "RECORD", "VARIABLE", "Binding", "StoreRecord", "decode_record", "open_catalog",
+    "open_store", "postgres_of", "read_record", "store_of",
 ]  # fmt: skip
 
 VARIABLE: Final = "QUORATE_APP_STORE"
@@ -71,6 +71,10 @@ class StoreRecord(msgspec.Struct, frozen=True):
     """The checksum of the state before an unfinished change of slots."""
     needs_conversion: bool = False
     """Whether the state may have data of an earlier format although the record has the present version."""
+    moved_to: str = ""
+    """The cluster to which the app was migrated. This one accepts no more workers and no more tasks."""
+    epoch_offset: int = 0
+    """Is added to the epochs that components see, so that they exceed those of the app's earlier clusters."""
 
     @staticmethod
     async def read(client: Client) -> StoreRecord:
@@ -93,6 +97,14 @@ class StoreRecord(msgspec.Struct, frozen=True):
             raise ConfigError(
                 f"`quorate app {self.unfinished}` has not finished for the app {app}: wait for it, or repeat it if it "
                 "was interrupted"
+            )
+
+    def check_present(self, app: str) -> None:
+        """Raise ConfigError if the app has moved to another cluster."""
+        if self.moved_to:
+            raise ConfigError(
+                f"the app {app} was migrated to {self.moved_to}: use that URL. To abandon the migration and go on "
+                f"here, run `quorate app adopt {app}`"
             )
 
     def other_store(self, app: str, given: str = "the cluster") -> ConfigError:
@@ -197,6 +209,7 @@ class Binding(NamedTuple):
     def check_same_state(self, record: StoreRecord) -> None:
         """Raise ConfigError unless a record is the one under which the store was opened, apart from a conversion."""
         record.check_finished(self.app)
+        record.check_present(self.app)
         own = self.record
         if msgspec.structs.replace(record, version=own.version, needs_conversion=own.needs_conversion) != own:
             raise ConfigError(f"the state of the app {self.app} was migrated after this worker started: restart it")
@@ -238,6 +251,7 @@ async def open_store(
     record = (await read_record(client))[0] or (StoreRecord(OLD_VERSION) if has_run else None)
     if record is not None:
         record.check_finished(app)
+        record.check_present(app)
     with open_catalog(app, store_of(client, target) if isinstance(target, str) else CLUSTER) as catalog:
         service = postgres_of(client)
         is_alone = catalog is not None and await (record or StoreRecord()).check_same_database(client, catalog)
@@ -301,12 +315,15 @@ def open_catalog(app: str, url: str) -> Iterator[Catalog | None]:
 async def read_record(client: Client) -> tuple[StoreRecord | None, int]:
     """Return the record of an app and its revision, or None and 0."""
     row = await client.get(RECORD)
-    if row is None:
-        return None, 0
+    return (None, 0) if row is None else (decode_record(row.value), row.mod_revision)
+
+
+def decode_record(value: bytes) -> StoreRecord:
+    """Decode the row ``RECORD``. Raises Unsupported."""
     with contextlib.suppress(msgspec.DecodeError):
-        record = msgspec.json.decode(row.value, type=StoreRecord)
+        record = msgspec.json.decode(value, type=StoreRecord)
         if record.version in (OLD_VERSION, FORMAT):
-            return record, row.mod_revision
+            return record
     raise Unsupported("the record of the app's store was written by a later version or by hand: upgrade Quorate")
 
 
@@ -320,7 +337,8 @@ def _other_cluster(catalog: Catalog) -> ConfigError:
     """Return the error for a database that another cluster uses."""
     return ConfigError(
         f"the state of the app {catalog.app} in {catalog.shown} belongs to another cluster: use another schema, or "
-        f"stop that cluster's workers and run `quorate app adopt {catalog.app}`"
+        f"move the app with `quorate app migrate {catalog.app} --to-url`. If that cluster is lost, run "
+        f"`quorate app adopt {catalog.app} --leave-enqueued`"
     )
 
 

@@ -53,7 +53,8 @@ class WorkerComponents:
         self.tasks: Final = Tasks()
         setup.stack.push_async_callback(self.tasks.close)
         self.problems: Final = Problems()
-        environment = Environment(setup.runtime, self.tasks, deadlines, self.problems, used=used)
+        offset = binding.record.epoch_offset
+        environment = Environment(setup.runtime, self.tasks, deadlines, self.problems, epoch_offset=offset, used=used)
 
         expiries = {name: one.expire for name, one in definitions.items() if one.expire is not None}
         state = Storage(binding.store, clock, table.locate, expiries)

@@ -11,7 +11,8 @@ a level are a *lane*. A section of the second form is a single level and lane.
 
 A write has the condition that the row ``live/incoming`` exists. The first write of an app creates that row, after it
 has checked that the app has queues. Workers watch it, and host the relay only from then on. So an app that never
-enqueues pays nothing, and a process that does has nothing to remember or to watch.
+enqueues pays nothing, and a process that does has nothing to remember or to watch. A migration to another cluster
+deletes the row, and the app's record then prevents its return.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from quorate.app.core._core import run_value_max
 from quorate.app.delivery.relay import OVERHEAD_BYTES_MAX
 from quorate.app.limits.records import PRIORITY_MAX
 from quorate.app.placement.table import HAS_INCOMING, SECRET, WORKERS, Table
+from quorate.app.stores.binding import RECORD, decode_record
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
@@ -180,7 +182,8 @@ def _transactions(core: Core, rows: Rows) -> Iterator[list[bytes]]:
 
 
 def _allow_incoming_rows(core: Core, task: str, timeout: float | None) -> Flow[None]:
-    """Create the row ``live/incoming``. Raises Unsupported if the app cannot have queues."""
+    """Create the row ``live/incoming``. Raises Unsupported if the app cannot have queues, and ConfigError if it has
+    moved."""
     table = Table()
     for row in (yield from core.range("", "", WORKERS, 1, "linearizable", timeout)):
         table.put(row.key, row.value, row.create_revision, row.mod_revision, row.session)
@@ -189,4 +192,9 @@ def _allow_incoming_rows(core: Core, task: str, timeout: float | None) -> Flow[N
     # Commands recognize an app by its secret, which does not exist if no worker has ever run.
     secret = op.put(SECRET, os.urandom(32)).part(core.prefix)
     yield from core.transact([op.missing(SECRET).encoded(core.prefix)], [secret], [], timeout)
-    yield from core.write(op.put(HAS_INCOMING, b""), timeout)
+    record = yield from core.get(RECORD, "linearizable", timeout)
+    if record is not None:
+        decode_record(record.value).check_present(core.prefix.split(b"/")[-2].decode())
+    is_unchanged = op.mod_revision(RECORD) == (0 if record is None else record.mod_revision)
+    allow = op.put(HAS_INCOMING, b"").part(core.prefix)
+    yield from core.transact([is_unchanged.encoded(core.prefix)], [allow], [], timeout)

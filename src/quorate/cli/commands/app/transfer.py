@@ -17,6 +17,7 @@ from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import PathParam, UrlOption
 from quorate.cli.output.formats import report_done
 from quorate.cli.output.progress import show_progress
+from quorate.client.urls import redact
 from quorate.errors import InvalidArgument
 
 if TYPE_CHECKING:  # the framework has optional dependencies
@@ -93,6 +94,9 @@ def migrate(
 
     APP must be stopped. Its state is copied and verified, and the old store keeps its rows. Repeat the command if
     it is interrupted.
+
+    With --to-url, enqueued tasks move too, and the old cluster refuses workers and tasks from then on. If the store is
+    a database and stays the same, nothing else is copied.
     """
     from quorate.app.admin.transfer import Place
     from quorate.app.stores.binding import open_catalog
@@ -117,14 +121,22 @@ def migrate(
 @store_option
 @click.option("--replace", is_flag=True, help="Abandon another store that APP has used in this cluster.")
 @click.option("--renamed", is_flag=True, help="Make the functions of a renamed schema use its new name.")
+@click.option("--leave-enqueued", is_flag=True, help="Go on without the tasks that wait in the previous cluster.")
 @client_options
-def adopt(name: str, store: str, replace: bool, renamed: bool, url: str | None, timeout: float, as_json: bool) -> None:
+def adopt(
+    name: str, store: str, replace: bool, renamed: bool, leave_enqueued: bool, url: str | None, timeout: float,
+    as_json: bool,
+) -> None:  # fmt: skip
     """Bind the database of APP to this cluster.
 
-    Use it after the previous cluster was lost or replaced, or to go on with a restored copy of the database. Stop all
-    workers first: the database refuses them afterwards. Nothing is copied.
+    Use it after the previous cluster was lost, to go on with a restored copy of the database, or to abandon a
+    `migrate --to-url`. Stop all workers first: the database refuses them afterwards. Nothing is copied.
     """
-    _run(lambda transfer, target: transfer.adopt(target, is_renamed=renamed), name, url, store, timeout, {}, replace)
+
+    async def work(transfer: Transfer, target: Place) -> None:
+        await transfer.adopt(target, is_renamed=renamed, may_leave_tasks=leave_enqueued)
+
+    _run(work, name, url, store, timeout, {}, replace)
     report_done(as_json, f"the state of {name} now belongs to this cluster")
 
 
@@ -141,7 +153,7 @@ async def _open_place(name: str, url: str | None, store: str, timeout: float) ->
     App(name)  # checks the name
     async with aio.connect(url, timeout=timeout) as client:
         with open_catalog(name, store_of(client, store)) as catalog:
-            yield Place(await StoppedApp.read(client, name), catalog)
+            yield Place(await StoppedApp.read(client, name), catalog, redact(url or ""))
 
 
 def _run[T](
