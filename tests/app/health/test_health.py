@@ -273,7 +273,7 @@ def test_one_broken_worker_is_not_hidden_by_the_calls_of_others():
         "bad": health_status.Report(is_store_up=True, calls={"Ward": traffic.RecentCalls(4, 3, "OSError")}),
     }
     assert [reason.text for reason in health_status.judge(table, reports).reasons] == [
-        "75% of the recent calls to Ward failed on bad: OSError"
+        "75% of the recent calls to Ward failed on bad: OSError (the latest)"
     ]
 
 

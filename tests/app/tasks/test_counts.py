@@ -146,7 +146,7 @@ async def test_longest_attempts_name_their_executors_and_ends_make_a_rate(monkey
         await rig.clock.advance(2)
         [jobs] = (document := await read_queues(admin, wants_fresh=True))["queues"]
         assert ([one["depth"] for one in jobs["history"]], document["attempts"]) == ([3, 0], [])
-        assert (jobs["arrivals_per_second"], jobs["ends_per_second"]) == (0, pytest.approx(3, rel=0.01))
+        assert jobs["arrivals_per_second"] <= jobs["ends_per_second"] == pytest.approx(6 / 60)
 
 
 # The counter and the history
@@ -322,6 +322,13 @@ async def test_health_names_all_frequent_errors():
         await rig.settle()
         text = (await reasons_of(admin))["steps_failing"]
         assert text.endswith("KeyError: * (72%); charge: TimeoutError: no answer for order * (24%)")
+
+
+def test_errors_keep_what_they_share_and_status_codes_are_told_apart():
+    failures = Failures()
+    for status, order in (503, 1), (503, 22), (404, 3):
+        failures.add(f"HTTP {status} from 'pay' for order {order}", 0)
+    assert failures.recent(1).errors == {"HTTP 503 from 'pay' for order *": 2, "HTTP 404 from 'pay' for order 3": 1}
 
 
 @pytest.mark.parametrize("behind", [-1, "5 min", None])

@@ -134,6 +134,8 @@ class HealthMonitor:
         """Functions that add to a backlog: rows of outboxes or of ``enqueue``, runs of deleted tasks, or history."""
         self.read_queues: Callable[[], Awaitable[list[QueueLoad]]] | None = None
         """Returns the queues of the whole app. None if this worker has none."""
+        self.sample_activity: Callable[[], object] = lambda: None
+        """Notes the starts and ends of tasks, for the rates of their queues."""
         self.task_queues: Mapping[str, str] = {}
         """The queue of each of this worker's tasks."""
         self.child_obstacles: Mapping[str, str] = {}
@@ -164,6 +166,7 @@ class HealthMonitor:
         now = time.monotonic()
         for outcomes in self.host.environment.problems.outcomes.values():
             outcomes.mark(now)
+        self.sample_activity()
         self._probe.refresh(PROBE_SECONDS - TICK_SECONDS if self._is_store_up else TICK_SECONDS)
         # Each worker counts for its own metrics. Together they count for about a hundredth of the time.
         pause = min(max(100 * self._count_seconds * len(self.table.workers), COUNT_SECONDS), COUNT_SECONDS_MAX)

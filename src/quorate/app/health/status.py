@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import statistics
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -16,13 +16,14 @@ import msgspec
 from quorate._durations import format_duration
 from quorate.app.placement.history import Event
 from quorate.app.placement.table import Table, advise_worker, explain_undeclared
-from quorate.app.stats.traffic import RecentCalls, kind_of_error
+from quorate.app.stats.error_kinds import kind_of_error, merge_errors
+from quorate.app.stats.traffic import RecentCalls
 from quorate.client.outcomes import HISTORY_ADVICE
 
 __all__ = [
     "CLOCK_OFF_SECONDS", "STATUSES", "AwaitedWorker", "Backlog", "Filling", "Forecast", "Health", "HistorySize",
     "LimitLoad", "QueueLoad", "Reason", "Report", "RunningCall", "StageLoad", "StuckGroup", "WorkCount",
-    "describe_clock", "describe_unreachable", "judge", "unowned_slots",
+    "advise_restore", "describe_clock", "describe_unreachable", "judge", "unowned_slots",
 ]  # fmt: skip
 
 FAILING_SHARE: Final = 0.05
@@ -236,10 +237,21 @@ class Health(NamedTuple):
     backlog: dict[str, Backlog] | None
 
 
+def advise_restore(table: Table, component: str) -> str:
+    """Return how to restore a drained worker if no other one can host a component, or else an empty string."""
+    if not table.drains or table.shared_candidates(component).workers:
+        return ""
+    for name in sorted(table.drains & table.workers.keys()):
+        worker = table.workers[name]
+        if component in worker.offers and table.may_host(worker, worker.offers[component]):
+            return f"{name} is drained, so start another worker, or run `quorate app drain APP {name} --undo`"
+    return ""
+
+
 def _describe_unowned(table: Table, component: str, slots: int) -> str:
     """Return the text that reports a component's slots without an owner."""
     text = f"{component} has {_count(slots, 'slot')} without an owner"
-    if reason := table.explain_no_host(component):
+    if reason := advise_restore(table, component) or table.explain_no_host(component):
         return f"{text}: {reason}"
     if table.is_undeclared(component) and not component.startswith("limit:"):
         return f"{text}, because {explain_undeclared(component)}"
@@ -406,21 +418,28 @@ def describe_unreachable(worker: str, other: str) -> str:
     return text if worker == other else f"{text}, so tasks and calls that need both of them wait: {advice}"
 
 
-def _describe_errors(by_worker: Iterable[RecentCalls]) -> str:
-    """Return the frequent errors, each with its share if there are several.
+def _describe_errors(by_worker: Collection[RecentCalls]) -> str:
+    """Return the frequent errors, each with its share unless it is the only one. Of calls, only the latest are known.
 
-    >>> _describe_errors([RecentCalls(9, 4, "", {"no order 1": 1, "timeout": 3}), RecentCalls(9, 4, "no order 22")])
-    'no order 1 (62%); timeout (38%)'
+    >>> first, second = {"no order 1": 1, "HTTP 503": 3}, {"no order 22": 3, "HTTP 404": 1}
+    >>> _describe_errors([RecentCalls(9, 4, "", first), RecentCalls(9, 4, "", second)])
+    'no order * (50%); HTTP 503 (38%); HTTP 404 (12%)'
+    >>> _describe_errors([RecentCalls(9, 4, "no order 1"), RecentCalls(9, 4, "timeout")])
+    'no order 1; timeout (the latest)'
     """
-    counts, examples = Counter[str](), dict[str, str]()
+    counts, texts = Counter[str](), dict[str, str]()
     for calls in by_worker:
-        for error, count in (calls.errors or {calls.error: calls.failed}).items():
-            counts[examples.setdefault(kind_of_error(error), error)] += count
-    (first, _), *others = frequent = counts.most_common(ERRORS_MAX)
-    if not others:
-        return first
-    shares = [(error, count / counts.total()) for error, count in frequent]
-    return "; ".join(f"{error} ({share:.0%})" for error, share in shares if share >= FREQUENT_SHARE or error == first)
+        for error, count in calls.errors.items():
+            counts[kind := kind_of_error(error)] += count
+            texts[kind] = merge_errors(texts.get(kind, error), error)
+    if not counts:
+        return f"{'; '.join([*dict.fromkeys(calls.error for calls in by_worker)][:ERRORS_MAX])} (the latest)"
+    failed = sum(calls.failed for calls in by_worker)  # a worker counts only some kinds of errors
+    first, *others = [(texts[kind], count / failed) for kind, count in counts.most_common(ERRORS_MAX)]
+    if first[1] >= 1:
+        return first[0]
+    frequent = [first, *((text, share) for text, share in others if share >= FREQUENT_SHARE)]
+    return "; ".join(f"{text} ({share:.0%})" for text, share in frequent)
 
 
 def _judge_queues(queues: Sequence[QueueLoad]) -> Iterator[Reason]:

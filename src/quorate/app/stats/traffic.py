@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import re
 import time
 from collections import defaultdict, deque
 from typing import Final, final
@@ -20,16 +19,11 @@ from quorate.app.core.records.failures import RecentCalls
 from quorate.app.model.context import Runtime, current
 from quorate.app.model.extensions import CallInfo, Finish, Observer, outcome_of
 
-__all__ = ["Meter", "Outcomes", "RecentCalls", "Tally", "Traffic", "kind_of_error"]
+__all__ = ["Meter", "Outcomes", "RecentCalls", "Tally", "Traffic"]
 
 METER_SECONDS: Final = 10.0
 """How far a report looks back, and how long the meter runs after the last one."""
 BUCKETS_PER_DOUBLING: Final = 4
-
-
-def kind_of_error(text: str) -> str:
-    """Return an error without its quoted values and the words with digits, which often differ in each call."""
-    return re.sub(r"""'[^']*'|"[^"]*"|\b[\w-]*\d[\w-]*""", "", text)
 
 
 class Tally(msgspec.Struct):

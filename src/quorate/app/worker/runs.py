@@ -161,7 +161,10 @@ class WorkerRuns:
             monitor.forecasts = self.deployment.forecasts
         if self.queues is not None:
             measure_outbox = None if databases is None else databases.measure_outbox
-            activity = OwnActivity(table, setup.get_name, engine.busy, engine.run_failures)
+            activity = OwnActivity(
+                table, setup.get_name, engine.clock.now, engine.busy, engine.run_starts, engine.run_failures
+            )
+            monitor.sample_activity = activity.sample
             self.counts = WorkerCounts(
                 monitor.host.environment, table, setup.caller, setup.get_name, setup.client,
                 cast(SearchableStore, self._store), activity.report, measure_outbox,

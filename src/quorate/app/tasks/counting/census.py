@@ -27,7 +27,7 @@ from quorate.app.placement.table import Table
 from quorate.app.state.runs import record_of
 from quorate.app.state.scan import PacedScan
 from quorate.app.state.store import IndexRange, IndexStore, Match, StateStore
-from quorate.app.tasks.counting.figures import COUNTED, Census, TaskCounts
+from quorate.app.tasks.counting.figures import COUNTED, RATE_SECONDS, Census, TaskCounts
 from quorate.app.tasks.dispatch.reader import QUEUED_RUNS, RUNNING_RUNS
 from quorate.app.tasks.dispatch.roster import is_unattended
 from quorate.app.tasks.intake.lookups import count_enqueued
@@ -113,7 +113,8 @@ async def take_census(
         reads = 2 * len(counts) + BUSY_TASK_READS * len(busy) + arrivals.messages // MESSAGES_PER_READ
         rows = sum(getattr(one, field) for one in busy.values() for field in COUNTED)
         seconds_max = READ_SECONDS * reads + ROW_SECONDS * rows
-    return Census(now, programs, busy, gaps, {}, seconds_max)
+    is_incoming_recent = all(pile.age <= RATE_SECONDS for pile in arrivals.by_task.values())
+    return Census(now, programs, busy, gaps, {}, seconds_max, is_incoming_recent)
 
 
 @final

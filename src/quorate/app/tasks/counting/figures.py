@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple, final
 
 import msgspec
 
 from quorate.app.core.records.slots import BEHIND_SECONDS
-from quorate.app.health.status import QueueLoad, StageLoad
+from quorate.app.health.status import QueueLoad, StageLoad, advise_restore
 from quorate.app.placement.table import Table, advise_worker, explain_undeclared
 from quorate.app.tasks.dispatch.roster import may_execute, pause_name
 from quorate.app.tasks.programs import Programs
 
 __all__ = [
-    "COUNTED", "Activity", "Census", "CountQueues", "Overview", "QueueHistory", "QueueStatus",
-    "ReportActivity", "RunningAttempt", "TaskCounts", "Trend", "describe_queues", "load_of",
+    "COUNTED", "RATE_SECONDS", "SAMPLE_SECONDS", "Activity", "Census", "CountQueues", "Overview", "QueueHistory",
+    "QueueStatus", "ReportActivity", "RunningAttempt", "TaskCounts", "Trend", "describe_queues", "load_of",
     "longest_attempts", "with_pauses",
 ]  # fmt: skip
 
@@ -29,7 +29,7 @@ SAMPLE_SECONDS: Final = 1.0
 HISTORY_SECONDS: Final = 3600.0
 """The history has at most ``SAMPLES_MAX`` samples of this last period, which are at least ``SAMPLE_SECONDS`` apart."""
 RATE_SECONDS: Final = 60.0
-"""Rates are averages over about this time."""
+"""Rates are averages over this time."""
 
 
 class TaskCounts(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -98,6 +98,9 @@ class Activity(msgspec.Struct):
     """By task: how many attempts are running."""
     attempts: list[RunningAttempt]
     """See :func:`longest_attempts`."""
+    recent_starts: dict[str, int] = {}
+    recent_ends: dict[str, int] = {}
+    """By queue: how many have got their run, and how many have ended, in the last ``RATE_SECONDS``."""
 
 
 class Census(NamedTuple):
@@ -110,6 +113,8 @@ class Census(NamedTuple):
     activities: Mapping[int, Activity]
     seconds_max: float = math.inf
     """A generous estimate of the work that the count has caused. In a busy worker, it takes much longer than that."""
+    is_incoming_recent: bool = False
+    """Whether all incoming tasks are known to have arrived in the last ``RATE_SECONDS``."""
 
 
 class Trend(msgspec.Struct, frozen=True):
@@ -179,7 +184,7 @@ def _describe(queue: str, names: list[str], census: Census, table: Table, age: f
     if (task := next(unserved, None if workers else next(declared, None))) is not None:
         subject = f"the task {task} of the queue {queue}" if workers else f"the queue {queue}"
         advice = advise_worker(is_django=census.programs.is_django, queue=queue, labels=entries[task].where)
-        no_worker = f"no worker executes {subject}: {advice}"
+        no_worker = f"no worker executes {subject}: {advise_restore(table, task) or advice}"
         if table.is_undeclared(task):
             no_worker = f"tasks wait in the queue {queue}, because {explain_undeclared(task)}"
     status = QueueStatus(
@@ -216,12 +221,25 @@ class _Sample(NamedTuple):
     """How many tasks have ended since the history began."""
 
 
+class _Totals(NamedTuple):
+    """How many tasks have arrived and ended until a time. Only the differences of two such totals have a meaning."""
+
+    at: float
+    arrived: float
+    ended: float
+
+
 @final
 class QueueHistory:
-    """The recent counts of each queue. Arrivals are not counted: they follow from the ends and the open tasks."""
+    """The recent counts of each queue. The arrivals between two counts follow from the ends and the open tasks.
+
+    Tasks are counted only on request. For the minute before a first count, the workers' own figures take their place.
+    """
 
     def __init__(self) -> None:
         self._samples: dict[str, list[_Sample]] = {}
+        self._totals: dict[str, list[_Totals]] = {}
+        """By queue: those of the last ``RATE_SECONDS``, and the one before them."""
         self._ended: dict[int, dict[str, int]] = {}
         """By session: ``Activity.ended`` of the worker's last answer."""
         self._added_at = 0.0
@@ -231,12 +249,21 @@ class QueueHistory:
         if 0 <= census.at - self._added_at < SAMPLE_SECONDS:
             return
         former, self._samples, self._added_at = self._samples, {}, census.at
+        former_totals, self._totals, sessions = self._totals, {}, list(sessions)
+        may_look_back = census.is_incoming_recent and census.activities.keys() >= set(sessions)
         for queue, tasks in census.programs.tasks_by_queue().items():
             total = _add_up(census.tasks.get(task, _NO_RUNS) for task in tasks)
             samples = [one for one in former.get(queue, ()) if 0 < census.at - one.at <= HISTORY_SECONDS]
             ended = (samples[-1].ended if samples else 0) + self._count_new_ends(queue, census)
             depth = total["incoming"] + total["waiting"]
             samples.append(_Sample(census.at, depth, sum(total.values()) - total["failed"], ended))
+            latest = _Totals(census.at, samples[-1].open + ended, ended)
+            totals = [one for one in former_totals.get(queue, ()) if len(samples) > 1 and one.at < census.at]
+            if may_look_back and (not totals or totals[-1].at < census.at - RATE_SECONDS):
+                totals = [_look_back(latest, queue, total["incoming"], census.activities.values())]
+            while len(totals) > 1 and totals[1].at <= census.at - RATE_SECONDS:
+                del totals[0]
+            self._totals[queue] = [*totals, latest]
             if len(samples) > SAMPLES_MAX:  # drop the sample whose neighbors are closest
                 del samples[min(range(1, SAMPLES_MAX), key=lambda at: samples[at + 1].at - samples[at - 1].at)]
             self._samples[queue] = samples
@@ -250,17 +277,37 @@ class QueueHistory:
         )
 
     def trend_of(self, queue: str) -> Trend:
-        """Return the depths and the rates of a queue. Rates need two counts."""
+        """Return the depths and the rates of a queue."""
         samples = self._samples.get(queue, [])
         depths = [(sample.at, sample.depth) for sample in samples]
-        if len(samples) < 2:
-            return Trend(depths)
-        last = samples[-1]
-        first = next((sample for sample in samples[:-1] if last.at - sample.at <= RATE_SECONDS), samples[-2])
-        seconds, ends = last.at - first.at, last.ended - first.ended
-        arrivals = max(last.open - first.open + ends, 0)
-        # The depth also falls when tasks only move to another stage, or were counted twice. Such a drop is temporary,
-        # so the estimate uses no more than the excess of ends over arrivals.
-        fall = min(first.depth - last.depth, ends - arrivals)
-        until_empty = 0.0 if not last.depth else seconds * last.depth / fall if fall > 0 else None
-        return Trend(depths, arrivals / seconds, ends / seconds, until_empty)
+        return Trend(depths, *_rates_of(self._totals.get(queue, [])), _seconds_until_empty(samples))
+
+
+def _look_back(latest: _Totals, queue: str, incoming: int, activities: Collection[Activity]) -> _Totals:
+    """Return the totals of ``RATE_SECONDS`` before a count."""
+    starts = sum(activity.recent_starts.get(queue, 0) for activity in activities)
+    ends = sum(activity.recent_ends.get(queue, 0) for activity in activities)
+    return _Totals(latest.at - RATE_SECONDS, latest.arrived - starts - incoming, latest.ended - ends)
+
+
+def _rates_of(totals: list[_Totals]) -> tuple[float | None, float | None]:
+    """Return the arrivals and the ends per second. What happened between two totals is taken as spread evenly."""
+    if len(totals) < 2:
+        return None, None
+    first, second, last = totals[0], totals[1], totals[-1]
+    seconds = min(last.at - first.at, RATE_SECONDS)
+    share = (last.at - seconds - first.at) / (second.at - first.at)
+    arrivals = last.arrived - first.arrived - share * (second.arrived - first.arrived)
+    ends = last.ended - first.ended - share * (second.ended - first.ended)
+    return max(arrivals, 0) / seconds, ends / seconds
+
+
+def _seconds_until_empty(samples: list[_Sample]) -> float | None:
+    if len(samples) < 2:
+        return None
+    last = samples[-1]
+    first = next((sample for sample in samples[:-1] if last.at - sample.at <= RATE_SECONDS), samples[-2])
+    # The depth also falls when tasks only move to another stage, or were counted twice. Such a drop is temporary,
+    # so the estimate uses no more than the excess of ends over arrivals.
+    fall = min(first.depth - last.depth, first.open - last.open, last.ended - first.ended)
+    return 0.0 if not last.depth else (last.at - first.at) * last.depth / fall if fall > 0 else None
