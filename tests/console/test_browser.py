@@ -17,17 +17,22 @@ from quorate.testing import ProcessCluster
 MARKUP = "<script>document.title='run'</script><img src=x>"
 
 
-@pytest.fixture
-def page():
+@contextlib.contextmanager
+def open_chromium():
     api = pytest.importorskip("playwright.sync_api")
     chromium = shutil.which("chromium") or pytest.skip("chromium is not on the PATH")
     with api.sync_playwright() as playwright:
         options = ["--disable-gpu", "--disable-quic", "--disable-background-networking"]
-        browser = playwright.chromium.launch(executable_path=chromium, args=options)
+        with contextlib.closing(playwright.chromium.launch(executable_path=chromium, args=options)) as browser:
+            yield browser
+
+
+@pytest.fixture
+def page():
+    with open_chromium() as browser:
         page = browser.new_page(viewport={"width": 390, "height": 800})
         page.set_default_timeout(PATIENCE * 1000)
         yield page
-        browser.close()
 
 
 @pytest.mark.slow

@@ -3,8 +3,7 @@
 import pytest
 
 from app.support.apps.family_app import failed_family
-from console.test_pages import visit, words
-from console.test_repair_pages import form_of
+from console.test_pages import confirm, visit, words
 from polling import until
 
 RUN = "app=family&workflow=Order&id=o"
@@ -24,5 +23,5 @@ def test_failed_run_is_resumed_with_a_new_deadline(url, action, sentence):
         link = f"/action?action={action}&{RUN}&step=1&deadline=86400"
         confirmation = http.get(link)
         assert f"{sentence} The new deadline is 86,400 s after the repair." in words(confirmation)
-        http.post(link if action == "resume" else form_of(confirmation))
+        confirm(http, confirmation)
         until(lambda: status() == "completed")

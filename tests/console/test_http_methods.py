@@ -11,4 +11,4 @@ def test_pages_answer_head_name_their_methods_and_are_not_cached(url):
             assert (refused.status_code, refused.headers["Cache-Control"]) == (405, "no-store")
             if not path.startswith("/static"):  # older versions of Starlette leave it out for files
                 assert sorted(refused.headers["Allow"].split(", ")) == ["GET", "HEAD"]
-        assert sorted(http.delete("/action").headers["Allow"].split(", ")) == ["GET", "HEAD", "POST"]
+        assert sorted(http.delete("/confirm").headers["Allow"].split(", ")) == ["GET", "HEAD", "POST"]

@@ -8,7 +8,7 @@ import pytest
 
 import quorate
 from cli.running import PATIENCE, invoke, until
-from console.test_pages import target, visit, words
+from console.test_pages import confirm, target, visit, words
 from quorate.client.flow import run
 from quorate.limits import KEY_BYTES_MAX
 
@@ -36,7 +36,7 @@ def check_full_lease(url, directory):
         assert re.findall(r"(\w+) lock holds full lease", words(page)) == ["primary"]
         assert "breaks that promise" not in words(http.get(target(page, "Release")))
         assert "breaks that promise" in words(http.get(target(page, "Break lease")))
-        assert "Done: Break the full lease on db/primary" in words(http.post(target(page, "Break lease")))
+        assert "Done: Break the full lease on db/primary" in words(confirm(http, http.get(target(page, "Break lease"))))
         assert client.lock("db/primary").acquire(PATIENCE)
         assert ordinary.held
 

@@ -71,24 +71,30 @@ def target(response, label):
     return html.unescape(re.search(rf'href="([^"]*)"\s*>{label}</a>', response.text)[1])
 
 
+def confirm(http, question):
+    """Press the button of a question. Return the page unchanged if it is a refusal."""
+    if question.status_code != 200:
+        return question
+    assert "Confirm" in words(question)
+    return http.post(question.url)
+
+
 def act(http, page, label):
-    link = target(http.get(page), label)
-    assert "Confirm" in words(http.get(link))
-    return http.post(link)
+    return confirm(http, http.get(target(http.get(page), label)))
 
 
 def test_console_needs_token_host_origin_and_permission(url):
     with visit(url, allow_actions=False) as http:
         assert "No app to show" in words(http.get("/app"))
         assert "default-src 'none'" in http.get("/").headers["Content-Security-Policy"]
-        assert "read-only" in http.post("/action?action=transfer&member=a").text
+        assert "read-only" in http.get("/action?action=transfer&member=a").text
         assert http.get("/coordination?keys=zz").status_code == 400
         for host in ("example.org", "localhost.example.org", "127.0.0.1.example.org:80"):
             assert http.get("/", headers={"Host": host}).status_code == 421
         for origin in ("null", "http://127.0.0.1:1"):
-            assert "its own pages" in http.post("/action", headers={"Origin": origin}).text
+            assert "its own pages" in http.post("/confirm", headers={"Origin": origin}).text
         del http.headers["Origin"]
-        assert "its own pages" in http.post("/action").text
+        assert "its own pages" in http.post("/confirm").text
         http.cookies.clear()
         for path in (*PAGES, "/action", "/static/live.js", "/?token=", "/?token=wröng"):
             assert http.get(path).status_code == 401
@@ -110,7 +116,7 @@ def test_console_refuses_to_listen_beyond_loopback(url, tmp_path):
 
 
 @on_every_store
-def test_app_pages_show_state_and_actions_take_effect(impatient, worker, url, shell, caplog):
+def test_app_pages_show_state_and_actions_take_effect(impatient, worker, url, store, shell, caplog):
     worker.call(Account.at(MARKUP).credit(4711, "rent"))
     shell.run("state set bank Account ben", "--", "-1")
     worker.call(Account.at(MARKUP).pay("ben", 5))
@@ -138,9 +144,11 @@ def test_app_pages_show_state_and_actions_take_effect(impatient, worker, url, sh
         for expected in (job["description"], job["next"], job["runs"][0]["id"]):
             assert expected in words(http.get("/jobs"))
 
-        act(http, "/app", "Drain")
-        until(lambda: " drained " in words(http.get("/app")))
-        act(http, "/app", "Restore")
+        with SyncRunning(lambda: admin_app.app.run(url, name="w2", store=store)):
+            until(lambda: "2 workers" in words(http.get("/app")))
+            act(http, "/app", "Drain")
+            until(lambda: " drained " in words(http.get("/app")))
+            act(http, "/app", "Restore")
         assert shell.json("status bank", code=None)["apps"][0]["workers"][0]["state"] == "active"
     assert "done: 'Drain the worker w1 of bank'" in caplog.text
 
@@ -191,7 +199,7 @@ def test_coordination_page_shows_holders_and_releases_them(url):
         )
         assert "Done: Release" in words(act(http, "/coordination", "Release"))
         assert waiting.result()
-        refused = http.post(target(response, "Release"))
+        refused = confirm(http, http.get(target(response, "Release")))
         assert "nobody holds it with the token" in refused.text
         assert target(refused, "Back") == "./coordination"
 
@@ -265,7 +273,7 @@ def test_console_has_only_the_rights_of_its_grant(tmp_path):
         with SyncRunning(lambda: admin_app.app.run(full)), visit(narrow) as http:
             assert "enter its name" in words(http.get("/app"))
             assert "grant" in words(http.get("/coordination"))
-            assert act(http, "/app?app=bank", "Drain").status_code == 403
+            assert confirm(http, http.get("/action?action=restore&app=bank&worker=w1")).status_code == 403
             assert act(http, "/jobs?app=bank", "Run now").status_code == 403
             assert "grant" in Shell(narrow).run("state set bank Rate 1", code=1).stderr
             Shell(full).run("state set bank Rate 1")

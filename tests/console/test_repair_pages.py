@@ -9,7 +9,7 @@ import pytest
 
 import quorate.app as q
 from cli.running import PATIENCE, until
-from console.test_pages import MARKUP, act, target, visit, words
+from console.test_pages import MARKUP, act, confirm, target, visit, words
 from quorate.app.sync import SyncRunning
 from quorate.app.workflows.operations.control import RunControl
 from quorate.console import runs
@@ -69,8 +69,10 @@ def mill(url):
         yield SimpleNamespace(start=start, status=status, effects=effects, fix=lambda: fixed.append(True))
 
 
-def form_of(confirmation):
-    return html.unescape(re.search(r'<form method="post" action="([^"]*)"', confirmation.text)[1])
+def form_of(page):
+    """Return the address to which the form of a page is posted."""
+    action = re.search(r'<form method="post"(?: action="([^"]*)")?', page.text)[1]
+    return page.url.join(html.unescape(action or ""))
 
 
 def test_runs_are_counted_by_status(url, mill):
@@ -105,12 +107,12 @@ def test_bulk_resume_changes_only_the_runs_that_were_confirmed(url, mill):
         confirmation = http.get(f"{RESUME_ALL}&status=stuck&reason=OVEN&line=&since=2020-01-01T00:00&before=")
         assert "Resume 3 stuck runs of Batch?" in words(confirmation)
         mill.start("later", "bug in oven")
-        http.post("/action", params={"action": "end", "app": "mill", "workflow": "Batch", "id": MARKUP})
+        confirm(http, http.get("/action", params={"action": "end", "app": "mill", "workflow": "Batch", "id": MARKUP}))
         mill.fix()
         result = http.post(form_of(confirmation))
         assert re.search(f"Resumed 2 of 3 runs of Batch 1 refused.* {re.escape(MARKUP)} refused \\w", words(result))
         assert MARKUP not in confirmation.text + result.text
-        assert "already used" in http.post(form_of(confirmation)).text
+        assert words(http.post(form_of(confirmation))) == words(result)
     until(lambda: mill.status("a") == mill.status("b") == "completed")
     assert mill.status("other") == mill.status("later") == "stuck"
 
@@ -132,11 +134,12 @@ def test_repairs_need_permission_origin_and_a_preview(url, mill):
     links = f"{RESUME_ALL}&status=stuck", "/action?action=resume_from&app=mill&workflow=Batch&id=a&step=1"
     with visit(url, allow_actions=False) as http:
         assert "Resume" not in words(http.get("/runs?status=stuck")) + words(http.get("/runs?id=a"))
-        assert {http.request(method, link).status_code for link in links for method in ("GET", "POST")} == {403}
+        assert {http.get(link).status_code for link in links} == {403}
     with visit(url) as http:
         for link in links:
             assert http.post(form_of(http.get(link)), headers={"Origin": "http://127.0.0.1:1"}).status_code == 403
-            assert http.post(link).status_code == http.post(f"{link}&preview=guess").status_code == 400
+            assert http.post(link).status_code == 405
+        assert http.post("/confirm?id=guess").status_code == http.post("/result?id=guess").status_code == 400
         for query in ("running", "failed", "stuck&since=noon", "stuck&before=2020-01-01", "stuck&line=other.py:1"):
             assert http.get(f"{RESUME_ALL}&status={query}").status_code == 400
         assert [http.get(links[1][:-1] + step).status_code for step in ("0", "3", "x")] == [400] * 3
@@ -205,5 +208,5 @@ def test_resume_from_a_step_is_refused_if_the_run_has_gone_on(url, mill):
         confirmation = http.get(target(http.get("/runs?id=a"), "Resume from step 1"))
         act(http, "/runs?id=a", "Resume run")
         until(lambda: mill.status("a") == "completed")
-        assert "has changed since" in http.post(form_of(confirmation)).text
+        assert "has ended as completed" in http.post(form_of(confirmation)).text
     assert mill.effects == ["rye", "bug"]

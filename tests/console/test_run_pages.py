@@ -11,7 +11,7 @@ from app.support.apps import admin_workflow_app
 from app.tasks.test_ids import Office, gate
 from cli.running import until
 from console.test_browser import page
-from console.test_pages import MARKUP, act, target, visit, words
+from console.test_pages import MARKUP, act, confirm, target, visit, words
 from quorate.app.sync import SyncRunning
 from quorate.app.workflows.operations.control import AttemptReport, StepReport
 from quorate.console import runs
@@ -101,7 +101,7 @@ def test_actions_steer_runs(url, shell, start):
         for id, label in ("a", "Resume run"), ("b", "Cancel run"), ("c", "End without compensation"):
             assert "Done:" in words(act(http, f"/runs?id={id}", label))
         signal = "/action?action=signal&app=trips&workflow=Trip&id=d&signal=confirmed&value="
-        assert [http.post(signal + value).status_code for value in ("{", "1", "{}")] == [400, 400, 200]
+        assert [confirm(http, http.get(signal + value)).status_code for value in ("{", "1", "{}")] == [400, 400, 200]
     for id, status in zip("abcd", ["completed", "canceled", "canceled", "completed"], strict=True):
         ends_as(shell, id, status)
     assert admin_workflow_app.undone == ["b"]
@@ -115,7 +115,7 @@ def test_timeline_is_live_and_keeps_a_step_unfolded(url, start, page):
         page.goto(f"{http.base_url}runs?id=a")
         assert page.evaluate("document.documentElement.scrollWidth") == 390
         page.locator("#step-1 summary").press("Enter")
-        http.post("/action?action=signal&app=trips&workflow=Trip&id=a&signal=confirmed&value={}")
+        confirm(http, http.get("/action?action=signal&app=trips&workflow=Trip&id=a&signal=confirmed&value={}"))
         page.locator("#result").wait_for()
         assert page.locator("#step-1 dl").is_visible()
 

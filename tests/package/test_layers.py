@@ -23,6 +23,7 @@ LAYERS = [
         "_durations",
         "_nesting",
         "_paths",
+        "_spaces",
         "_switches",
         "_text",
         "_untraced",

@@ -5,7 +5,8 @@
     server          routes, rendering, and the last good copy of each page
     guard           token, Host and Origin
     connections     how many may be open, and for how long without a request
-    actions, bulk   all that the console can change
+    actions, run_actions, bulk      all that the console can change
+    confirmations   runs each action at most once
     cluster, apps, queues, runs, coordination      what the pages show
     filters         which runs a list shows, or an action changes
     display         numbers, times and charts

@@ -253,7 +253,7 @@ class AppView:
                 matches = await find_matches(self.admin, search, query.get("matches_after"), PAGE_ROWS)
             except (InvalidArgument, NotHappened) as error:  # the form stays, so that the search can be corrected
                 refusal = str(error)
-        return {"indexes": await list_indexes(self.admin, component), "matches": matches, "refusal": refusal}
+        return {"indexes": await list_indexes(self.admin, component), "matches": matches, "no_search": refusal}
 
     async def limits(self, query: Query) -> Document:
         """Return the limits, and the one whose holders and waiters are shown."""

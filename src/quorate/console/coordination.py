@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import re
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
@@ -16,7 +17,7 @@ from quorate.console.objects import describe_object
 from quorate.console.query import Query
 from quorate.errors import AccessDenied, Rejected, Unsupported
 from quorate.recipes import group_view
-from quorate.recipes.inspection import claims
+from quorate.recipes.inspection import LISTED_MAX, claims
 from quorate.store import KeyValue
 from quorate.store.views import PermitKind
 
@@ -24,7 +25,10 @@ __all__ = ["has_full_lease", "inside", "read_coordination"]
 
 PAGE_ROWS: Final = 20
 CLAIMS_MAX: Final = 10
+PAGE_CLAIMS: Final = 100
+"""A list of locks has ``CLAIMS_MAX`` holders and waiters of each. The page of one lock has this many at a time."""
 VALUE_BYTES_MAX: Final = 300
+"""A longer value is shown whole only on request."""
 OWN: Final = b".quorate/"
 NAMES: Final = OWN + b"names/"
 
@@ -46,19 +50,25 @@ def inside(client: Client, query: Query) -> Client:
 async def read_coordination(client: Client, query: Query) -> Document:
     """Return the sections of the page. Each has ``rows`` and ``next``, or the reason why it cannot be shown."""
     client, prefix = inside(client, query), query.get("prefix", "").encode()
-    readers = {"permits": _permits, "recipes": _recipes, "services": _services, "keys": _keys}
+    readers: dict[str, Callable[[Client, bytes, bytes], Awaitable[Document]]] = {
+        "permits": _permits, "recipes": _recipes, "services": _services,
+        "keys": functools.partial(_keys, whole=query.get("whole")),
+    }  # fmt: skip
+    if "permit" in query:
+        name, skip = query.binary("permit"), query.integer("skip") if "skip" in query else 0
+        readers["permits"] = lambda *_: _one_permit(client, name, skip)
     starts = {name: query.binary(name) if name in query else b"" for name in readers}
     sections = await asyncio.gather(*(_section(read(client, prefix, starts[name])) for name, read in readers.items()))
     return dict(zip(readers, sections, strict=True))
 
 
 async def has_full_lease(client: Client, name: bytes, token: int) -> bool:
-    """Return whether a holder that the page shows is known to have a full lease."""
-    core = client._core
-    holders = await client._runner.run(
-        claims(core, name_of(name, core.prefix), core.timeout, CLAIMS_MAX, waiters=False)
-    )
-    return any(holder.full_lease for holder in holders if holder.token == token)
+    """Return whether the holder with a token is known to have a full lease."""
+    core, run = client._core, client._runner.run
+    permit = await run(core.backend.permit(name_of(name, core.prefix), LISTED_MAX, core.timeout))
+    place = next((place for place in (() if permit is None else permit.queue) if place.token == token), None)
+    session = None if place is None else await run(core.backend.session_view(place.session, core.timeout))
+    return session is not None and session.full_lease
 
 
 async def _section(reading: Awaitable[Document]) -> Document:
@@ -68,20 +78,31 @@ async def _section(reading: Awaitable[Document]) -> Document:
         return {"rows": [], "next": None, "error": str(error)}
 
 
-async def _permits(client: Client, prefix: bytes, start: bytes) -> Document:
+async def _describe_permit(client: Client, name: bytes, skip: int, limit: int) -> Document | None:
+    """Return a permit with some of its claims, and the number of ``more`` claims. ``name`` has the client's prefix."""
     core, run = client._core, client._runner.run
+    permit = await run(core.backend.permit(name, 1, core.timeout))
+    queue = await run(claims(core, name, core.timeout, limit, skip=skip))
+    if permit is None or not queue:
+        return None
+    return {
+        "name": name.removeprefix(core.prefix), "kind": _KINDS[permit.kind], "permit": permit, "claims": queue,
+        "more": max(permit.holders + permit.waiters - skip - len(queue), 0),
+    }  # fmt: skip
 
-    async def describe(name: bytes) -> Document | None:
-        permit = await run(core.backend.permit(name, 1, core.timeout))
-        queue = await run(claims(core, name, core.timeout, CLAIMS_MAX))
-        if permit is None or not queue:
-            return None
-        return {"name": name.removeprefix(core.prefix), "kind": _KINDS[permit.kind], "permit": permit, "claims": queue}
 
+async def _permits(client: Client, prefix: bytes, start: bytes) -> Document:
+    core = client._core
     first, end = range_of("", "", prefix, core.prefix)
-    names = await run(core.backend.permit_names(max(first, start), end, PAGE_ROWS + 1, core.timeout))
-    rows = await asyncio.gather(*map(describe, names[:PAGE_ROWS]))
+    names = await client._runner.run(core.backend.permit_names(max(first, start), end, PAGE_ROWS + 1, core.timeout))
+    rows = await asyncio.gather(*(_describe_permit(client, name, 0, CLAIMS_MAX) for name in names[:PAGE_ROWS]))
     return {"rows": [row for row in rows if row], "next": names[PAGE_ROWS] if names[PAGE_ROWS:] else None}
+
+
+async def _one_permit(client: Client, name: bytes, skip: int) -> Document:
+    row = await _describe_permit(client, name_of(name, client._core.prefix), skip, PAGE_CLAIMS)
+    has_next = row is not None and row["more"] and skip + PAGE_CLAIMS < LISTED_MAX
+    return {"rows": [] if row is None else [row], "next": skip + PAGE_CLAIMS if has_next else None}
 
 
 async def _recipes(client: Client, prefix: bytes, start: bytes) -> Document:
@@ -117,7 +138,14 @@ async def _services(client: Client, prefix: bytes, start: bytes) -> Document:
     return {"rows": [by_name[name] for name in names[:PAGE_ROWS]], "next": next(iter(names[PAGE_ROWS:]), None)}
 
 
-async def _keys(client: Client, prefix: bytes, start: bytes) -> Document:
+async def _keys(client: Client, prefix: bytes, start: bytes, *, whole: str | None) -> Document:
+    """``whole`` is the key whose value is not shortened, in hexadecimal."""
+
+    def show(row: KeyValue) -> bytes | None:
+        if _CONFIDENTIAL.search(client._core.prefix + row.key):
+            return None
+        return row.value if row.key.hex() == whole else row.value[:VALUE_BYTES_MAX]
+
     spans = [(prefix, prefix_end(prefix))] if prefix else [(b"", OWN), (prefix_end(OWN), b"")]
     keys: list[KeyValue] = []
     for first, end in spans:
@@ -126,8 +154,8 @@ async def _keys(client: Client, prefix: bytes, start: bytes) -> Document:
     expiries = await client._runner.run(client._core.expiries([row.key for row in keys[:PAGE_ROWS]], False, None))
     rows = [
         {
-            "key": row.key, "size": len(row.value), "revision": row.mod_revision, "session": row.session,
-            "value": None if _CONFIDENTIAL.search(client._core.prefix + row.key) else row.value[:VALUE_BYTES_MAX],
+            "key": row.key, "value": show(row), "size": len(row.value), "revision": row.mod_revision,
+            "session": row.session,
         }
         for row in keys[:PAGE_ROWS]
     ]  # fmt: skip

@@ -12,12 +12,14 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
 
 from quorate._durations import format_duration
+from quorate._spaces import escape_spaces
 from quorate.app.values.json import key_of, timestamp
 
 __all__ = [
     "FILTERS",
     "HISTORY_SECONDS",
     "Chart",
+    "as_name",
     "chart",
     "link",
     "seconds_of",
@@ -28,7 +30,6 @@ __all__ = [
 HISTORY_SECONDS: Final = 300
 GAP_SECONDS: Final = 10.0
 """A line is interrupted where samples are further apart."""
-JSON_CHARACTERS_MAX: Final = 20_000
 ARGUMENT_CHARACTERS_MAX: Final = 60
 
 
@@ -71,7 +72,24 @@ def relative(moment: str) -> str:
 def text(data: bytes) -> str:
     """Decode a key or value. Whatever is not printable becomes an escape."""
     decoded = data.decode(errors="backslashreplace")
+    if decoded.isprintable():
+        return decoded
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in decoded)
+
+
+def printable(value: str) -> str:
+    """Like :func:`text`, but keep the lines."""
+    return "\n".join(text(line.encode(errors="backslashreplace")) for line in value.split("\n"))
+
+
+def as_name(name: str | bytes) -> str:
+    r"""Format a key or an id, so that it looks like no other one.
+
+    >>> print(as_name(b"a\n"), as_name(r"a\n"), as_name("a "))
+    a\n a\\n a\x20
+    """
+    data = name.encode(errors="backslashreplace") if isinstance(name, str) else name
+    return escape_spaces(text(data.replace(b"\\", b"\\\\")))
 
 
 def without_django_step(error: str) -> str:
@@ -83,11 +101,9 @@ def without_django_step(error: str) -> str:
     return re.sub(r"(?:^|(?<=[:;] ))perform(?: failed after \d+ attempts?)?: ", "", error)
 
 
-def as_json(value: Any, indent: int | None = None, length: int = JSON_CHARACTERS_MAX) -> str:
-    """Format a stored value, and shorten a long one."""
-    result = json.dumps(value, ensure_ascii=False, indent=indent)
-    excess = len(result) - length
-    return result if excess <= 0 else f"{result[:length]}… ({excess:,} more characters)"
+def as_json(value: Any, indent: int | None = None) -> str:
+    """Format a stored value."""
+    return json.dumps(value, ensure_ascii=False, indent=indent)
 
 
 def as_arguments(arguments: Any) -> str:
@@ -148,5 +164,8 @@ def chart(
 
 
 FILTERS: Final[dict[str, Callable[..., object]]] = {
-    function.__name__: function for function in (as_arguments, as_json, key_of, number, relative, size, text, timestamp)
-} | {"duration": format_duration}
+    function.__name__: function
+    for function in (
+        as_arguments, as_json, as_name, escape_spaces, key_of, number, printable, relative, size, text, timestamp,
+    )
+} | {"duration": format_duration}  # fmt: skip

@@ -9,7 +9,7 @@ from quorate.app.admin.run_rows import RunFilter
 from quorate.console.query import Query
 from quorate.errors import InvalidArgument
 
-__all__ = ["check_conditions", "conditions_in", "conditions_of", "read_filter"]
+__all__ = ["check_conditions", "conditions_in", "conditions_of", "read_filter", "time_in"]
 
 TEXTS: Final = ("workflow", "queue", "status", "stage", "group", "reason", "failure", "line", "arguments")
 """These parameters have the names of the filter's fields."""
@@ -54,3 +54,12 @@ def read_filter(query: Query) -> RunFilter:
         for name in TEXTS
     }
     return RunFilter(since=query.moment("since"), before=before, **texts)
+
+
+def time_in(query: Query, name: str) -> str:
+    """Return a time for a field of a form, in UTC. A browser would drop one that has an offset, or is invalid."""
+    try:
+        moment = query.moment(name)
+    except InvalidArgument:
+        return ""
+    return "" if moment is None else moment.isoformat()[:19]

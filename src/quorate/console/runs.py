@@ -79,29 +79,40 @@ class RunPages:
         await asyncio.gather(self._counts.aclose(), self._lists.aclose(), self._reports.aclose())
 
     async def read(self, query: Query) -> Document:
-        """Return one run, a page of the runs that match a filter, or the newest runs of each status."""
-        filter, programs = read_filter(query), await known_programs(self._admin)
+        """Return one run, a page of the runs that match a filter, or the newest runs of each status.
+
+        An invalid filter has a ``refusal`` in place of its runs. Its form stays, so that it can be corrected.
+        """
+        programs = await known_programs(self._admin)
         async with open_runs(self._admin, self._source.store) as reader:
             workflows = await reader.workflows()
+        content: Document = {
+            "workflows": workflows, "resumable": RESUMABLE, "conditions": conditions_in(query),
+            "queues": list(programs.tasks_by_queue()),
+        }  # fmt: skip
+        try:
+            return content | await self._read_matches(query, workflows, programs)
+        except InvalidArgument as error:
+            return content | {"filter": None, "title": "Runs", "refusal": str(error), "code": 400}
+
+    async def _read_matches(self, query: Query, workflows: list[str], programs: Programs) -> Document:
+        filter, refusal = read_filter(query), None
+        async with open_runs(self._admin, self._source.store) as reader:
             selected = await reader.select_workflows(filter)
-        content: Document = {"workflows": workflows, "resumable": RESUMABLE, "refusal": None}
         if not workflows:
-            return content
+            return {}
         if query.get("id"):
             try:
-                return content | await self._read_run(selected, query)
-            except InvalidArgument as error:  # the form stays, so that the id can be corrected
-                content["refusal"] = str(error)
-        queues = programs.tasks_by_queue()
-        tasks = {task for names in queues.values() for task in names}.intersection(selected)
-        conditions = conditions_in(query)
+                return await self._read_run(selected, query)
+            except InvalidArgument as error:
+                refusal = str(error)
+        tasks = {task for names in programs.tasks_by_queue().values() for task in names}.intersection(selected)
         lists, counts = await asyncio.gather(
             self._list(filter, query, TASK_SECTIONS if tasks else STATUSES, len(selected)),
-            self._count(filter, conditions, selected, tasks),
+            self._count(filter, conditions_in(query), selected, tasks),
         )
-        return content | lists | counts | {
-            "filter": filter, "conditions": conditions, "queues": list(queues), "stages": STAGES,
-            "is_mixed": len(selected) > 1,
+        return lists | counts | {
+            "filter": filter, "refusal": refusal, "stages": STAGES, "is_mixed": len(selected) > 1,
             "tabs": TASK_TABS if tasks else STATUSES, "title": _title_of(filter, workflows, programs),
         }  # fmt: skip
 

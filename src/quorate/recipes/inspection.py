@@ -16,10 +16,12 @@ from quorate.recipes.permits import wall_ms
 from quorate.store import commands
 from quorate.store.views import SessionView, Status
 
-__all__ = ["AsyncInspection", "Claim", "claims", "force_release", "refusal"]
+__all__ = ["CLAIMS_MAX", "LISTED_MAX", "AsyncInspection", "Claim", "claims", "force_release", "refusal"]
 
 CLAIMS_MAX: Final = 100
-"""Places of a queue that one query shows."""
+"""Places of a queue that one query shows by default."""
+LISTED_MAX: Final = 16_384
+"""Places of a queue that a node puts into one answer."""
 NAMED_MAX: Final = 3
 """Holders that an error message names."""
 TIME_MAX_MS: Final = 253_402_300_799_999
@@ -50,13 +52,13 @@ class Claim:
 
 
 def claims(
-    context: RecipeContext, name: bytes, timeout: float, limit: int = CLAIMS_MAX, *, waiters: bool = True
+    context: RecipeContext, name: bytes, timeout: float, limit: int = CLAIMS_MAX, *, waiters: bool = True, skip: int = 0
 ) -> Flow[list[Claim]]:
-    """Return up to ``limit`` holders, then waiters in their order. The answer is linearizable."""
-    permit = yield from context.backend.permit(name, limit, timeout)
+    """Return up to ``limit`` holders, then waiters in their order, after the first ``skip``. It is linearizable."""
+    permit = yield from context.backend.permit(name, min(skip + limit, LISTED_MAX), timeout)
     sessions: dict[int, SessionView | None] = {}
     result: list[Claim] = []
-    for place in () if permit is None else permit.queue:
+    for place in () if permit is None else permit.queue[skip:]:
         if not (place.token or waiters):
             break
         if place.session not in sessions:

@@ -17,7 +17,7 @@ from quorate.console.server import Console
 
 TESTS = Path(__file__).parents[2]
 PLACES_WITH_VALUES = ["Sentry", "log", "exceptions", "variables", "Django's report", "repr", "HTTP", "all commands"]
-ROUTES = Console(None, None, None, None, False).application().routes
+ROUTES = Console(None, None, None, False).application().routes
 PLACES = [
     *PLACES_WITH_VALUES, "metrics", "traces", "standard streams",
     *(f"quorate {name}" for name in READING_COMMANDS | CHANGING_COMMANDS),

@@ -288,8 +288,8 @@ class Rig:
 
     async def begin_hand_over(self):
         """Start a second worker, and wait until the first one has begun to hand its slots over."""
-        await self._stack.enter_async_context(self.app.run(self.client, name="w2", ttl=PATIENCE))
-        await operations.drain(self.space, self.worker.watcher.table, "w1")
+        second = await self._stack.enter_async_context(self.app.run(self.client, name="w2", ttl=PATIENCE))
+        await operations.drain(self.space, second.watcher.table, "w1")
         await until(lambda: all(owned.is_moving for owned in self.worker.host.owned.values()))
 
     async def restart_after(self, seconds):

@@ -135,7 +135,8 @@ def browse(name):
             if kind not in seen and query.get("app", name) == name:
                 seen.add(kind)
                 response = console.get(link)
-                shown[f"page /{response.url.path.rpartition('/')[2]}"].append(f"{link} {response.text}")
+                for answer in *response.history, response:
+                    shown[f"page /{answer.url.path.rpartition('/')[2]}"].append(f"{answer.url} {answer.text}")
                 links += map(html.unescape, re.findall(r'href="\.(/(?!static)[^"#]*)', response.text))
 
 

@@ -27,12 +27,13 @@ from quorate.errors import (
     NoSuchRun,
     NotHappened,
     QuorateError,
+    RunEnded,
     Unreachable,
 )
 
 __all__ = [
-    "Effects", "Outcome", "cancel_run", "cancel_runs", "check_may_change", "control_runs", "read_effects",
-    "read_signal", "resume_runs", "select_for_cancel", "select_for_resume", "to_document",
+    "Effects", "Outcome", "cancel_open_run", "cancel_run", "cancel_runs", "check_may_change", "control_runs",
+    "read_effects", "read_signal", "resume_runs", "select_for_cancel", "select_for_resume", "to_document",
 ]  # fmt: skip
 
 RESUMES_MAX: Final = 16
@@ -175,12 +176,24 @@ async def cancel_run(reader: AppRuns, name: str, id: str) -> WorkflowStatus:
     return await control.status(workflow, id)
 
 
+async def cancel_open_run(control: RunControl, workflow: str, id: str) -> None:
+    """Cancel a run. Raises RunEnded if it has completed or failed instead, because such a run ignores a cancel."""
+    await control.cancel(workflow, id)
+    try:
+        status = (await control.status(workflow, id)).status
+    except QuorateError:  # the cancel is stored, so this must not look like its refusal
+        return
+    if status in ("completed", "failed"):
+        raise RunEnded(f"the run has ended as {status} before the cancel could stop it")
+
+
 async def cancel_runs(
     admin: Admin, selection: Selection, *, on_outcome: Callable[[Outcome], None] | None = None
 ) -> list[Outcome]:
     """Store a cancel for each run, and return the outcomes in order. A run that has ended meanwhile is refused."""
     await check_may_change(admin, "cancel")
-    return await _change_each(admin, selection, control_runs(admin).cancel, "canceled", CANCELS_MAX, on_outcome)
+    cancel = functools.partial(cancel_open_run, control_runs(admin))
+    return await _change_each(admin, selection, cancel, "canceled", CANCELS_MAX, on_outcome)
 
 
 async def _change_each(

@@ -19,7 +19,7 @@ from quorate.api.connect import connect
 from quorate.api.watch import Event
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import KEY, Seconds
-from quorate.cli.output.formats import document, print_json, readable
+from quorate.cli.output.formats import document, print_json, readable, readable_key
 from quorate.cli.output.tables import aligned
 from quorate.store import KeyValue
 from quorate.store.views import Expiry
@@ -219,7 +219,7 @@ def range_(
     width = _value_width(entries, numbers) if sys.stdout.isatty() else VALUE_WIDTH
     rows = [
         [
-            readable(entry.key),
+            readable_key(entry.key),
             *([] if keys_only else [_shortened(entry.value, width)]),
             str(entry.mod_revision),
             str(entry.version),
@@ -239,7 +239,7 @@ def _time_left(expiry: Expiry | None) -> str:
 
 def _value_width(entries: list[KeyValue], numbers: list[str]) -> int:
     """Return how many characters of a value fit on a terminal line, next to the key and the numbers."""
-    key_width = max((len(readable(entry.key)) for entry in entries), default=0)
+    key_width = max((len(readable_key(entry.key)) for entry in entries), default=0)
     room = shutil.get_terminal_size().columns - key_width - len("  ".join(["  … (1000000 bytes)", *numbers]))
     return max(min(room, VALUE_WIDTH), VALUE_WIDTH_MIN)
 
@@ -279,7 +279,7 @@ def watch(
                 click.echo(json.dumps(_event_json(event), ensure_ascii=False))
             else:
                 value = f" = {_shortened(event.value)}" if event.kind.name == "PUT" else ""
-                click.echo(f"{event.revision} {event.kind.name.lower()} {readable(event.key)}{value}")
+                click.echo(f"{event.revision} {event.kind.name.lower()} {readable_key(event.key)}{value}")
             if number == count:
                 break
 

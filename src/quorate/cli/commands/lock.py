@@ -34,7 +34,7 @@ from quorate.client.keys import name_of
 from quorate.client.urls import VARIABLE
 from quorate.errors import InvalidArgument, LockBusy, NotHappened, QuorateError, Rejected, SessionLost
 from quorate.recipes.endless import LONG_SECONDS, wait_limit
-from quorate.recipes.inspection import Claim, claims
+from quorate.recipes.inspection import CLAIMS_MAX, LISTED_MAX, Claim, claims
 from quorate.recipes.options import lease_of
 
 __all__ = ["elect", "lock"]
@@ -272,10 +272,10 @@ class LockedRun:
             return []
 
 
-def _claims(client: Client, name: str) -> list[Claim]:
+def _claims(client: Client, name: str, limit: int = CLAIMS_MAX) -> list[Claim]:
     """Return the holders and waiters, in the order in which they are served."""
     core = client._core
-    return run(claims(core, name_of(os.fsencode(name), core.prefix), core.timeout))
+    return run(claims(core, name_of(os.fsencode(name), core.prefix), core.timeout, limit))
 
 
 def _describe_holder(queue: list[Claim]) -> str | None:
@@ -378,7 +378,7 @@ def elect(name: str, command: tuple[str, ...], value: str | None, full_lease: bo
 def _show_claims(name: str, options: dict[str, Any]) -> None:
     """Print the holders and waiters."""
     with connect(options["url"]) as client:
-        queue = _claims(client, name)
+        queue = _claims(client, name, LISTED_MAX)
     if options["as_json"]:
         print_json(
             {

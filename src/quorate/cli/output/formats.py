@@ -9,9 +9,13 @@ from typing import Any
 
 import click
 
+from quorate._spaces import escape_spaces
 from quorate.cli import visible
 
-__all__ = ["counted", "document", "percent", "print_event", "print_json", "readable", "report_done", "utc_time"]
+__all__ = [
+    "counted", "document", "percent", "print_event", "print_json", "readable", "readable_key", "report_done",
+    "utc_time",
+]  # fmt: skip
 
 
 def readable(data: bytes) -> str:
@@ -21,6 +25,11 @@ def readable(data: bytes) -> str:
     ('Zoë', '\\\\xff\\\\x1b[2J')
     """
     return visible(data.decode("utf-8", errors="backslashreplace"))
+
+
+def readable_key(key: bytes) -> str:
+    """Like :func:`readable`, but also escape the spaces that a table would hide."""
+    return escape_spaces(readable(key))
 
 
 def document(**fields: Any) -> dict[str, Any]:

@@ -21,19 +21,38 @@ function patch(node, fresh) {
   for (const { name, value } of fresh.attributes) {
     if (node.getAttribute(name) !== value && name !== "open") node.setAttribute(name, value);
   }
+  patchChildren(node, fresh);
+}
+
+// Sections come and go, so a node with an id is matched by it, and any other by its position.
+// Each form and all its ancestors need an id, or what is typed into the form could be lost.
+function patchChildren(node, fresh) {
+  const wanted = new Set([...fresh.childNodes].map(idOf));
+  const named = new Map();
+  for (const child of [...node.childNodes].filter(idOf)) {
+    if (wanted.has(idOf(child))) named.set(idOf(child), child);
+    else child.remove();
+  }
   let next = node.firstChild;
   for (const child of [...fresh.childNodes]) {
-    // Sections come and go, so they are matched by id. All other nodes are matched by position.
-    const match = child.id ? node.children.namedItem(child.id) : next;
-    if (match?.nodeName === child.nodeName && match.id === child.id) {
-      while (next && next !== match) next = remove(next);
-      next = match.nextSibling;
-      patch(match, child);
-    } else {
+    const id = idOf(child);
+    const match = id ? named.get(id) : next;
+    named.delete(id);
+    if (match?.nodeName !== child.nodeName || idOf(match) !== id) {
       node.insertBefore(child, next);
+      continue;
     }
+    while (next !== match && !idOf(next)) next = remove(next);
+    if (next === match) next = match.nextSibling;
+    else node.insertBefore(match, next);
+    patch(match, child);
   }
   while (next) next = remove(next);
+}
+
+// Not `node.id`: for a form with a field named "id", that is the field.
+function idOf(node) {
+  return node.getAttribute?.("id") ?? null;
 }
 
 function remove(node) {

@@ -208,7 +208,8 @@ undo_option = click.option("--undo", is_flag=True, help="Make it eligible for ke
 async def drain(name: str, worker: str, undo: bool, url: str | None, timeout: float, as_json: bool) -> None:
     """Move all keys away from WORKER.
 
-    It gets no new keys until --undo, even after a restart.
+    It gets no new keys until --undo, even after a restart. This is refused if no other worker can take over its keys
+    and tasks.
     """
     from quorate.app.admin import operations
 

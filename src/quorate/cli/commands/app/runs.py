@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from quorate._spaces import escape_spaces
 from quorate.cli import visible
 from quorate.cli.commands.app.admin import (
     app_argument,
@@ -107,7 +108,8 @@ async def list_command(
 
 def _cells_of(run: RunRow) -> list[str]:
     times = _time(run.enqueued), _time(run.ended)
-    return [run.id, run.task, run.arguments, run.stage or run.status, *times, _describe(run, has_stage=False)]
+    id = escape_spaces(run.id)
+    return [id, run.task, run.arguments, run.stage or run.status, *times, _describe(run, has_stage=False)]
 
 
 def _describe(run: RunRow, *, has_stage: bool = True) -> str:

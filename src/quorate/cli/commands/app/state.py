@@ -23,7 +23,7 @@ from quorate.cli.commands.app.admin import (
 )
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import KEY, single_option
-from quorate.cli.output.formats import print_json, readable, report_done
+from quorate.cli.output.formats import print_json, readable, readable_key, report_done
 from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument, QuorateError, Rejected
 
@@ -67,7 +67,7 @@ def shown_key(row: Document) -> str:
     """Return the key of a row for a terminal."""
     from quorate.app.values.json import key_of
 
-    return readable(key_of(row))
+    return readable_key(key_of(row))
 
 
 def _subject(row: Document) -> str:
