@@ -6,6 +6,7 @@ import msgspec
 
 from app.support.apps.scripted_workflow_app import World
 from quorate.app.calling.reference import reference_class
+from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.runs import INPUT, Error, JournalEntry, RunRecord
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Runtime
@@ -19,11 +20,11 @@ NONE = msgspec.msgpack.encode(None)
 class ManualRun:
     """Runs ``script(self)`` as the workflow of a :class:`World`. A step ``do(name)`` is known by that name."""
 
-    def __init__(self, script, world=None, *, waits_for_clean_up=True):
+    def __init__(self, script, world=None, *, waits_for_clean_up=True, format=FORMAT):
         self.world = world or World()
         self.program = self.world.Flow.__quorate__.cls.__quorate_program__
         self.record = RunRecord("0" * 24, version=1, status="running", started=START, digest=b"", epoch=1)
-        format = 6 if waits_for_clean_up else 0
+        format = format if waits_for_clean_up else 0
         self.record = msgspec.structs.replace(self.record, waits_for_clean_up=waits_for_clean_up, format=format)
         self.entries = {INPUT: JournalEntry("input", INPUT, START, value=NONE)}
         self.now = START

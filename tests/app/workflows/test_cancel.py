@@ -12,6 +12,7 @@ from app.support.apps.scripted_workflow_app import in_world
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE
 from app.support.manual_run import FAILED, ManualRun
+from quorate.app.core.records.format import FORMAT
 
 
 async def in_future(self):
@@ -90,10 +91,10 @@ AWAITS |= {
 }
 
 
-@pytest.mark.parametrize("caught", [q.Canceled, Exception])
+@pytest.mark.parametrize(("caught", "format"), [(q.Canceled, FORMAT), (q.Canceled, 7), (Exception, 7)])
 @pytest.mark.parametrize("name", AWAITS)
 @in_event_loop
-async def test_every_task_gets_the_cancel_once_and_cleans_up(name, caught, caplog):
+async def test_every_task_gets_the_cancel_once_and_cleans_up(name, caught, format, caplog):
     async def guarded(self, task):
         try:
             await AWAITS[name](self)
@@ -108,7 +109,7 @@ async def test_every_task_gets_the_cancel_once_and_cleans_up(name, caught, caplo
         self.tasks = [asyncio.create_task(self.paid.wait()), asyncio.create_task(guarded(self, "task"))]
         await guarded(self, "main")
 
-    with ManualRun(script) as run:
+    with ManualRun(script, format=format) as run:
         run.cancel()
         run.finish("clean main")
         run.finish("cleaned main")
@@ -117,6 +118,20 @@ async def test_every_task_gets_the_cancel_once_and_cleans_up(name, caught, caplo
         run.reload()
         assert run.outcome == "Canceled"
     assert not caplog.messages
+
+
+@pytest.mark.parametrize("name", AWAITS)
+@in_event_loop
+async def test_cancel_passes_except_exception(name):
+    async def script(self):
+        self.task = asyncio.create_task(self.paid.wait())
+        with contextlib.suppress(Exception):
+            await AWAITS[name](self)
+        await self.do("charge")
+
+    with ManualRun(script) as run:
+        run.cancel()
+        assert (run.finish_all(), run.outcome) == ([], "Canceled")
 
 
 @pytest.mark.parametrize("kind", [asyncio.Lock, asyncio.Semaphore])
@@ -145,7 +160,7 @@ async def test_lock_stays_usable_for_the_clean_up(kind):
 async def test_cancel_of_the_former_release_keeps_its_meaning():
     async def script(self):
         errors = await asyncio.gather(self.do("a"), self.go.wait(), asyncio.sleep(5), return_exceptions=True)
-        return [type(error) is quorate.RunCanceled for error in errors]
+        return [isinstance(error, quorate.RunCanceled) for error in errors]
 
     with ManualRun(script) as run:
         run.cancel(cancels_tasks=False)
@@ -167,7 +182,7 @@ async def test_cancel_of_the_former_release_keeps_its_meaning():
 @in_event_loop
 async def test_run_that_goes_on_after_its_cancel_has_a_warning(then, text):
     async def script(self):
-        with contextlib.suppress(Exception):
+        with contextlib.suppress(q.Canceled):
             await self.go.wait()
         await then(self)
 
@@ -182,7 +197,7 @@ async def test_task_that_ignores_the_cancel_does_not_hold_up_the_end():
     async def script(self):
         async def heartbeat():
             while True:
-                with contextlib.suppress(Exception):
+                with contextlib.suppress(q.Canceled):
                     await self.sleep(5)
 
         self.on_failure(self.do, "undo")

@@ -23,6 +23,7 @@ from simulator.subjects import (
     defaults,
     enqueuing,
     erasures,
+    executions,
     hosting,
     outbox,
     policies,
@@ -60,6 +61,8 @@ def generate(seed):
 
 
 def generate_with_starts(seed):
+    if seed >= executions.SEEDS.start:
+        return executions.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     if seed >= bursts.SEEDS.start:
         return bursts.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     if seed >= stalls.SEEDS.start:

@@ -8,6 +8,7 @@ import math
 
 from simulator.laws.blame import may_delay_cancel
 from simulator.laws.judge import Violation
+from simulator.laws.model import is_about_canceled_child
 from simulator.laws.queues import hand_out_seconds
 from simulator.stories.program import QUEUED_TASKS
 
@@ -34,16 +35,45 @@ def check(judge):
         if record and not record.repairs and (record.deadline or math.inf) <= max(record.started, record.admitted):
             yield Violation(LAW, "a deadline ends a run that has not begun", f"{history.name} has begun after it")
         yield from _check_run_is_interrupted(judge, history)
+    for model in judge.matching_models():
+        yield from _check_children_end_first(judge, model)
+
+
+def _check_children_end_first(judge, model):
+    """Check that the children that ``execute()`` has created end before a run undoes its work, fails or is canceled.
+
+    A stuck child only has to have its cancel. The rows decide this, whatever the journal says about those children.
+    """
+    segment, end = model.segment, model.segment.entries.get("end")
+    times = [judge.earliest_begin(model, operation) for operation in model.operations if operation.is_compensation]
+    if end is not None and end.error and not judge.was_ended_without_code(segment):
+        times.append(end.stored_at)
+    for execution in model.executions if times else ():
+        start, time = execution.start.entry, min(times)
+        if start is None or start.value is not True or start.stored_at < segment.since:
+            continue
+        began = judge.earliest_begin(model, execution.start)
+        for child in judge.store_history.histories_of(execution.start.target, began, start.stored_at):
+            writes = [write for write in child.writes if write.at <= time]
+            is_harmless = any(
+                write.record.ended or (write.status == "stuck" and write.record.cancel) for write in writes
+            )
+            if child.since >= began and not is_harmless:
+                text = f"{child.name} is still open when {segment.history.name} undoes its work or ends"
+                yield Violation(LAW, "the child of an execute() ends first", text)
 
 
 def _requested_at(judge, segment):
     """Return when the cancel was stored that applies to a segment of the journal.
 
-    ``resume(deadline=)`` withdraws the cancel that the old deadline has caused, but none that was asked for.
+    ``resume(deadline=)`` withdraws the cancel that the old deadline has caused, and the ``resume()`` of a parent the
+    cancel of its ``execute()``. Neither withdraws one that was asked for.
     """
     history, since = segment.history, -math.inf
     for previous, write in itertools.pairwise(history.writes):
         has_new_deadline = previous.status == "failed" and write.record.deadline != previous.record.deadline
+        if previous.record.is_cancel_by_parent and not write.record.cancel and write.at < segment.until:
+            since = write.at
         if has_new_deadline and write.at < segment.until and not _may_have_been_asked_for(judge, history, write.at):
             since = write.at
     return next((write.at for write in history.writes if write.record.cancel and write.at >= since), math.inf)
@@ -72,6 +102,7 @@ def _acknowledged_at(judge, history, requested_at):
         for segment in judge.journal_segments()
         for entry in segment.outcomes()
         if entry.name == f"{history.workflow} {history.id!r}.cancel"
+        if entry.value or not is_about_canceled_child(entry)
     ]
     if not judge.stage.had_fault(requested_at, requested_at + ANSWER_SECONDS):
         times.append(requested_at + ANSWER_SECONDS)
@@ -82,6 +113,8 @@ def _check_cancel_has_cause(judge, history, requested_at):
     """Check that a stored cancel was caused by a request or by the run's deadline."""
     write = next((write for write in history.writes if write.at == requested_at), None)
     if write is None or _may_have_been_asked_for(judge, history, requested_at):
+        return
+    if write.record.is_cancel_by_parent and any(time <= requested_at for time in judge.canceled_executions(history)):
         return
     if (write.record.deadline or math.inf) > write.sent_at + judge.stage.clocks.spread(history.since, write.at):
         yield Violation(

@@ -182,17 +182,25 @@ class Judge:
 
     def requests_of_parents(self, history, method):
         """Return the earliest time and the operation of each call of ``method`` that a run makes for this run's id."""
-        models = (
-            self.model_for_version(segment, version)
-            for segment in self.journal_segments()
-            for version in self._writer_versions(segment)
-        )
         return [
             (self.earliest_begin(model, operation), operation)
-            for model in (models if history.workflow != next(iter(self.story.workflows)) else ())
+            for model in self._models_of_parents(history)
             for operation in model.operations
             if (operation.target, operation.name) == (history.name, method)
         ]
+
+    def canceled_executions(self, history):
+        """Return the earliest time at which each canceled ``execute()`` of this run's id may have canceled it."""
+        return [
+            self.earliest_begin(model, execution.start)
+            for model in self._models_of_parents(history)
+            for execution in model.executions
+            if execution.start.target == history.name and execution.canceled_at is not None
+        ]
+
+    def _models_of_parents(self, history):
+        segments = self.journal_segments() if history.workflow != next(iter(self.story.workflows)) else ()
+        return (self.model_for_version(one, version) for one in segments for version in self._writer_versions(one))
 
     def declares_limit(self, process, limit):
         """Return whether the program version of ``process`` declares the limit.

@@ -2,7 +2,8 @@
 
 ``laws/same_story.py`` compares each real run with the model. The model shares no code with the workflow engine, and
 adds to asyncio only what the manual promises for runs: A cancel reaches every asyncio task as ``q.Canceled``. Timers
-fire when the journal says so. ``except`` and ``finally`` blocks run to their end, and compensations run after them.
+fire when the journal says so. ``except`` and ``finally`` blocks run to their end, and compensations run after them. A
+canceled ``execute()`` waits until the journal says that its child has ended.
 """
 
 import asyncio
@@ -13,11 +14,11 @@ import dataclasses
 import datetime
 import functools
 import itertools
+import re
 import sys
 import types
 
 import quorate.app as q
-from quorate import RunCanceled
 from simulator.stories import library
 from simulator.stories.program import MODULE
 
@@ -25,7 +26,7 @@ WAITS = ("sleep", "timer", "signal", "child")
 """The kinds of ``Operation`` that only wait. The other kinds are steps, calls and reads."""
 
 
-class Canceled(RunCanceled, asyncio.CancelledError):
+class Canceled(q.Canceled, asyncio.CancelledError):
     """The exception by which the model delivers a run's cancel to the program."""
 
 
@@ -82,6 +83,21 @@ class Operation:
         return f"{subject}({', '.join(map(repr, self.arguments[:1]))}) at line {self.line}"
 
 
+@dataclasses.dataclass(eq=False)
+class Execution:
+    """The child of an ``execute()``. ``canceled_at`` is the journal position at which the program has canceled it."""
+
+    start: Operation
+    canceled_at: int | None = None
+    was_left: bool = False
+    """Whether the code has gone on after the cancel."""
+    ended: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
+
+    @property
+    def is_ending(self):
+        return self.canceled_at is not None and not self.ended.is_set()
+
+
 class Task(asyncio.Task):
     """An asyncio task that counts its cancels. Its hash is its number, so sets of tasks have a repeatable order."""
 
@@ -91,7 +107,11 @@ class Task(asyncio.Task):
         self.was_canceled_by_run = self.has_had_final_cancel = self.ignores_cancels = False
         self.has_pending_cancel = self.is_in_handler = False  # a handler is an except or finally block
         super().__init__(_CancelConverter(coroutine, self), loop=loop)
-        self._log_destroy_pending = False
+        self._log_destroy_pending, self.execution = False, None
+        self.add_done_callback(Task._note_error)
+
+    def _note_error(self):
+        self._loop.has_error |= not self.cancelled() and self._exception is not None
 
     def __hash__(self):
         return self.number
@@ -104,6 +124,9 @@ class Task(asyncio.Task):
         if self.ignores_cancels:
             return False
         self.cancels, self.has_pending_cancel = self.cancels + 1, True
+        if self.number:  # it is not the task of run()
+            self._loop.has_error |= not isinstance(sys.exception(), (type(None), asyncio.CancelledError, q.Canceled))
+            self._loop.model.cancel_child(self.execution)
         return super().cancel(msg)
 
     def uncancel(self):
@@ -136,6 +159,8 @@ class Loop(asyncio.AbstractEventLoop):
 
     def __init__(self, model):
         self.model, self.ready, self.tasks = model, collections.deque(), []
+        self.has_error = False
+        """Whether an error has ended or canceled a task since the tasks last waited."""
 
     def call_soon(self, callback, *arguments, context=None):
         self.ready.append(handle := asyncio.Handle(callback, arguments, self, context))
@@ -188,6 +213,7 @@ class Loop(asyncio.AbstractEventLoop):
         while self.ready:
             if not (handle := self.ready.popleft()).cancelled():
                 handle._run()
+        self.has_error = False
 
 
 class Model:
@@ -207,6 +233,7 @@ class Model:
         self.bugs = []
         """The journal positions at which the program has raised ``Bug``, even if it never propagated out of ``run()``.
         """
+        self.executions = []
         self._compensations, self._starts, self._restart = [], {}, None
         self._ending_after_late_cancel = None
         self._is_app_task = program.story.workflows[segment.history.workflow].kind == "task"
@@ -237,6 +264,8 @@ class Model:
         self.position, self.now = entry.position, max(self.now, entry.resumed or entry.ended)
         if entry.kind == "cancel":
             self._deliver_cancel(entry)
+        elif is_about_canceled_child(entry):
+            self._deliver_news_of_child(entry)
         elif (operation := self._find_operation(entry)) is not None:
             # A "follow" entry only subscribes the run to a child's outcome, so the operation keeps waiting.
             if entry.name.endswith(".follow") and entry.error is None:
@@ -244,6 +273,10 @@ class Model:
                 return
             self.waiting.remove(operation)
             operation.entry = entry
+            for execution in self.executions:
+                is_outcome = operation.start is execution.start and entry.until is None and not operation.is_abandoned
+                if is_outcome or (operation is execution.start and (entry.error or entry.value is False)):
+                    execution.ended.set()
             if (
                 entry.error
                 and entry.error["kind"] == "Canceled"
@@ -258,6 +291,16 @@ class Model:
             if (operation.delays_cancel or not operation.is_abandoned) and (self.bug_at is None or self.is_ending):
                 operation.resolve(entry)
         self._advance()
+
+    def _deliver_news_of_child(self, entry):
+        """Receive the answer to the cancel of a child, which says whether to wait, or the end of that child."""
+        key = re.sub(r"\.(cancel_child|end)@", ".start@", entry.key.removeprefix("undo/"))
+        execution = next((one for one in self.executions if one.start.entry and one.start.entry.key == key), None)
+        if execution is None or execution.canceled_at is None:
+            raise Mismatch(f"outcome {entry.position} is {entry.name}, but the model has not canceled that child")
+        is_obsolete = self.bug_at is not None and self.is_ending and not entry.key.startswith("undo/")
+        if not entry.value and not is_obsolete and (self.bug_at is None or self.is_ending):
+            execution.ended.set()
 
     def _find_operation(self, entry):
         number = int(entry.key.rpartition("#")[2])
@@ -288,8 +331,11 @@ class Model:
             for operation in list(self.waiting):
                 self.abandon(operation)
             self._loop.tasks.clear()
+            for execution in self.executions:
+                execution.ended._waiters.clear()
             self._main = self._loop.create_task(self._end(("raises", "Canceled")))
             return
+        self._cancel_children()
         for task in self._open_tasks_except(None):
             task.has_pending_run_cancel = task.was_canceled_by_run = True
             task.cancel()
@@ -376,6 +422,9 @@ class Model:
         self._cancel_exactly_once([task for task in self._open_tasks_except(self._main) if not task.is_cleaning_up])
         await self._others_ended
         ending = self._ending_after_late_cancel if self._ending_after_late_cancel and ending[0] != "raises" else ending
+        if ending[0] == "raises":
+            self._cancel_children()
+        await self._wait_for_children(lambda execution: True)
         for compensate in reversed(self._compensations) if ending[0] == "raises" else ():
             await compensate()
         self.ending = ending
@@ -425,7 +474,45 @@ class Model:
         if operation.kind in WAITS and operation in self.waiting:
             self.waiting.remove(operation)
 
+    async def execute(self, start, result):
+        """The model of ``execute()``. ``start`` is an ``Operation``, and ``result`` a coroutine."""
+        task = asyncio.current_task()
+        self.executions.append(execution := Execution(start))
+        try:
+            task.execution = execution
+            await self.perform(start)
+            return await result
+        except asyncio.CancelledError as cancel:
+            self.cancel_child(execution)
+            try:
+                if execution.is_ending and not self._loop.has_error:
+                    await execution.ended.wait()
+            except asyncio.CancelledError:
+                if not isinstance(cancel, Canceled):
+                    raise
+            finally:
+                execution.was_left = True
+            raise
+        finally:
+            task.execution = None
+            result.close()
+
+    def cancel_child(self, execution):
+        if execution and execution.canceled_at is None and execution.start.task and not execution.ended.is_set():
+            execution.canceled_at = self.position
+
+    def _cancel_children(self):
+        for execution in self.executions:
+            self.cancel_child(execution)
+
+    async def _wait_for_children(self, is_awaited):
+        for execution in [one for one in self.executions if one.is_ending and is_awaited(one)]:
+            await execution.ended.wait()
+
     async def perform(self, operation):
+        if operation.kind not in WAITS:
+            is_cleaning_up = sys.exception() is not None
+            await self._wait_for_children(lambda execution: execution.was_left or is_cleaning_up)
         if operation.kind == "child":
             operation.start = self._starts.get(operation.target)
         future = self._loop.create_future()
@@ -565,6 +652,11 @@ async def _call(function, item):
     return await function(item)
 
 
+def is_about_canceled_child(entry):
+    """Return whether an entry is the call that cancels the child of an ``execute()``, or the wait for its end."""
+    return ".cancel_child@" in entry.key or ".end@" in entry.key
+
+
 def _may_be_outcome_of(operation, entry):
     """Return whether an entry of the journal may be the outcome of an operation that the program awaits."""
     is_at_line = entry.line.endswith(f":{operation.line}")
@@ -671,20 +763,18 @@ class _FakeQuorate:
 
         def start(order, **options):
             inherited = {"group": self._model.segment.record.group}
-            return perform("call", "start", order.token, **inherited | options)
+            return self._model.create("call", "start", order.token, target=target, **inherited | options)
 
         def result(timeout=None):
             return perform("child", "result", seconds=timeout)
 
-        async def one_after_another(first, second):
-            with contextlib.closing(second):
-                await first
-                return await second
+        def execute(order, timeout=None, **options):
+            return self._model.execute(start(order, **options), result(timeout))
 
         return types.SimpleNamespace(
-            start=start,
+            start=lambda order, **options: self._model.perform(start(order, **options)),
             result=result,
-            execute=lambda order, timeout=None, **options: one_after_another(start(order, **options), result(timeout)),
+            execute=execute,
             signal=lambda signal, value: perform("call", "signal", value, signal.name),
             cancel=lambda: perform("call", "cancel"),
             status=lambda: perform("read", "status"),

@@ -60,8 +60,11 @@ def _may_be_erased(judge, history):
     if any(request.action == "erase_runs" and (history.name, record.status) in request.items for request in requests):
         return True
     retention, is_delivered = options.get("retention", WEEK_SECONDS), history.delivered_at < math.inf
+    failed_retention = retention if options.get("failed_retention") is None else options["failed_retention"]
+    if record.is_cancel_by_parent:
+        retention = max(retention, failed_retention)
     if record.status == "failed":
-        retention = retention if options.get("failed_retention") is None else options["failed_retention"]
+        retention = failed_retention
     elif options.get("min_retention") is not None and is_delivered and _was_crowded(judge, history.until):
         retention = min(retention, options["min_retention"])
     return record.ended + retention <= history.erased_at

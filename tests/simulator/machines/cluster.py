@@ -191,6 +191,8 @@ def _decode_row(event):
 class Connection:
     """Simulates a client's native threads, which renew its sessions even while its event loop is blocked."""
 
+    clock_rate = 1.0
+
     def __init__(self, cluster, process):
         self.rig = cluster
         self.process = process

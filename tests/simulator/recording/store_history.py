@@ -28,6 +28,7 @@ _RECORD_DEFAULTS = {
     "ended": None, "patches": (), "cancel": "", "signals": {}, "reason": "", "line": "", "repairs": (), "group": "",
     "is_repairing": False, "deadline": None, "begins": None, "is_queued": False, "limit": "", "admitted": 0.0,
     "has_ignored_cancel": False, "passed": -1, "priority": 0, "stage": None, "due": 0.0, "enqueued": 0.0,
+    "is_cancel_by_parent": False,
 }  # fmt: skip
 _ENTRY_DEFAULTS = {
     "line": "", "position": 0, "ended": None, "error": None, "until": None, "resumed": 0.0, "shares_commit": False,

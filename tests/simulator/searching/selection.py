@@ -18,6 +18,7 @@ from simulator.subjects import (
     defaults,
     enqueuing,
     erasures,
+    executions,
     hosting,
     outbox,
     policies,
@@ -29,7 +30,7 @@ from simulator.subjects import (
 
 _EXTENSIONS = (
     schedules, outbox, tasks, policies, queues, enqueuing, arrivals, hosting, coincidences, erasures, defaults, chains,
-    stalls, bursts,
+    stalls, bursts, executions,
 )  # fmt: skip
 ALL_SEEDS = sorted({*search.DEFAULT_SEEDS, *(seed for extension in _EXTENSIONS for seed in extension.SEEDS)})
 CATCHING_SEEDS = Path(__file__).with_name("catching_seeds.json")

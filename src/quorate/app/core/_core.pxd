@@ -97,6 +97,7 @@ cdef class BaseRunLoop:  # runs/loop.pxi
     cdef readonly object outer_frame  # while the code runs: the innermost frame of the worker
     cdef public double now
     cdef public bint is_draining, is_quiet, tracks_clean_up
+    cdef public bint has_error  # whether, in this drain, a task has raised an error or was canceled because of one
     cdef readonly object refuse, _start_timer
     # The hash of the next task. Each run has its own seed, because asyncio keeps the tasks of all loops in one set.
     cdef public int64_t _next_hash

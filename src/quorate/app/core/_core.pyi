@@ -727,6 +727,7 @@ class BaseRunLoop:
     is_draining: bool
     is_quiet: bool
     tracks_clean_up: bool
+    has_error: bool
     refuse: Callable[[str], object]
     _interrupted: list[tuple[int, asyncio.Handle]] | None
     _ready: list[Any]
@@ -845,7 +846,7 @@ class BaseStoredRun:
     head_bytes_max: int
     _clock: Any
     _last_line: str
-    def __init__(self, state: BaseStateView, retention: Callable[[str], float], clock: Any) -> None: ...
+    def __init__(self, state: BaseStateView, retention: Callable[[RunRecord], float], clock: Any) -> None: ...
     def is_prepared(self) -> bool: ...
     def is_durable(self) -> bool: ...
     def is_absent(self) -> bool: ...

@@ -43,6 +43,7 @@ class RunFields(msgspec.Struct, gc=False):
     has_results: bool = False
     has_replaced: bool = False
     row: bytes = b""
+    is_cancel_by_parent: bool = False
 
 
 _decode_fields: Final = msgspec.msgpack.Decoder(RunFields).decode

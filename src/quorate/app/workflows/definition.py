@@ -36,7 +36,7 @@ IDLE_SECONDS: Final = 10.0
 _INTERNAL_METHODS: Final = (
     "on_reminder", "child_ended", "entries", "resume", "repair", "terminate", "add_items", "last_items", "admit",
     "record", "has_token", "resume_with", "preview", "rejoin", "check_child", "begins_again", "has_input",
-    "needs_mark", "child_completed", "take", "check_times", "store_entry", "awaits_attempt", "arrival",
+    "needs_mark", "child_completed", "take", "check_times", "store_entry", "awaits_attempt", "arrival", "cancel_child",
 )  # fmt: skip
 """Middleware and observers are not called for these methods."""
 _UNRESERVED_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_execute", "__getattr__"}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import math
 import sys
@@ -37,6 +36,7 @@ from quorate.app.workflows.operations.answers import HOLD_SECONDS
 from quorate.app.workflows.outputs import Output, Retried, page_method, read_events
 from quorate.app.workflows.replay.program import Program, StepContext
 from quorate.app.workflows.replay.replay import Replay, RunContext
+from quorate.app.workflows.replay.steps import await_in_order
 from quorate.client.reporting.exits import hides_locals
 from quorate.client.reporting.frames import hide_own_locals
 from quorate.errors import (
@@ -166,12 +166,6 @@ def _message_with_options(run: object, sender: StateView, input: Any, **options:
     return msgspec.structs.replace(message, method="start_with")
 
 
-async def _await_in_order(first: Coroutine[Any, Any, None], second: Coroutine[Any, Any, T]) -> T:
-    with contextlib.closing(second):
-        await first
-        return await second
-
-
 def _call_existing(run: WorkflowHandle[Any, Any], name: str, *arguments: Any) -> Coroutine[Any, Any, Any]:
     """Make a request that needs the run to exist. If the run is an enqueued task, wait for its start.
 
@@ -269,7 +263,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
     ) -> Coroutine[Any, Any, Out]:  # fmt: skip
         """Start the run, and return its result or raise its error. A short run takes one request.
 
-        This is :meth:`start` followed by :meth:`result`. Like them, it is safe to repeat.
+        This is :meth:`start` followed by :meth:`result`. Like them, it is safe to repeat. In the ``run()`` of a
+        workflow, a cancel of this call also cancels the run that it has started, and waits for its end.
 
         :param input: The input of ``run()``.
         :param timeout: How long to wait for the result. A timeout does not stop the run. None waits without a limit.
@@ -281,14 +276,16 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         seconds = math.inf if timeout is None else seconds_to_wait(timeout, "timeout")
         if type(context := current.get()) is StepContext:
             self._refuse_own_queue(context)
-        if (is_in_run := isinstance(context, RunContext)) or seconds <= HOLD_SECONDS:
-            start = self.start(input, group=group, priority=priority, after=after, deadline=deadline)
-            result = self.result(timeout=timeout) if is_in_run else self._wait_for_result(seconds, (input,))
-            requests = _await_in_order(start, result)
-        elif group is None and priority is None and after is None and deadline is None:
-            requests = self._execute(input, seconds, None)
-        else:
+        options = None
+        if not (group is None and priority is None and after is None and deadline is None):
             options = start_options(group=group, priority=priority, after=after, deadline=deadline)
+        if isinstance(context, RunContext):
+            limit = None if timeout is None else seconds
+            return context.replay.execute(self, input, options, limit, self._decode_result)  # type: ignore[arg-type]
+        if seconds <= HOLD_SECONDS:
+            start = self.start(input, group=group, priority=priority, after=after, deadline=deadline)
+            requests = await_in_order(start, self._wait_for_result(seconds, (input,)))
+        else:
             requests = self._execute(input, seconds, options)
         return within_timeout(requests, seconds) if timeout is not None and type(context) is StepContext else requests
 

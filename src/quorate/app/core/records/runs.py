@@ -304,6 +304,8 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True, gc=False
     """The process that may be running attempts that the journal does not show, if any."""
     row: bytes = b""
     """The row of ``enqueue`` or of an outbox that started the run; see delivery/row_starts.py."""
+    is_cancel_by_parent: bool = False
+    """Whether only the parent's ``execute()`` has set ``cancel``. If so, the parent's ``resume()`` withdraws it."""
 
 
 def is_for_next_owner(name: bytes, due: float | None) -> bool:

@@ -116,7 +116,7 @@ cdef class BaseRunLoop:
             self.refuse(KEEPS_YIELDING)
         finally:
             del ready[: self._done]
-            self.is_draining, self._done = False, 0
+            self.is_draining, self.has_error, self._done = False, False, 0
             if not is_entered:
                 self.leave()
 
@@ -173,3 +173,4 @@ cdef class BaseRunLoop:
         del self.tasks[task]
         if task._log_traceback and not self.is_quiet:
             self.failed.append(task)
+            self.has_error = True

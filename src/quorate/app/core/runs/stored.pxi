@@ -56,7 +56,7 @@ cdef inline BaseKeyState key_of(BaseStoredRun stored):
 cdef class BaseStoredRun:
     """A run as stored in the state of its key. Call the ``add`` methods only if ``is_prepared()`` is true.
 
-    ``retention`` returns how long a run is kept that has ended with a given status.
+    ``retention`` returns how long a run is kept that has ended with a given record.
     """
 
     def __init__(self, BaseStateView state not None, retention, clock):
@@ -96,7 +96,7 @@ cdef class BaseStoredRun:
         if due or due != due_time(old):  # rewrite even an unchanged time: its reminder may have just been delivered
             changes.add(reminder(TIMER, due))
         if awaits_erasure(record) and not awaits_erasure(old):
-            erase_at = record.ended + self.retention(record.status)
+            erase_at = record.ended + self.retention(record)
             changes.add(reminder(ERASURE_NAME(erase_at // 1), erase_at))
         self.record = record
 

@@ -9,6 +9,7 @@ format  release      what differs
 3       0.3          A cancel reaches only open steps and waits, and no asyncio task. Its entry says so.
 3, 4    0.3 and 0.4  ``q.map`` and the end of ``run()`` do not wait for canceled tasks to clean up.
 3 to 5  0.3 to 0.5   A repeated ``result()`` does not ask again. Only ``q.Canceled`` waits for an SQL transaction.
+3 to 7  0.3 to 0.10  ``except Exception`` catches a cancel. No cancel reaches the child of an ``execute()``.
 ======  ===========  ==============================================================================================
 
 A later release wrote these formats too, until the app was finalized.
@@ -26,8 +27,9 @@ from quorate.app.core.asyncio_internals import awaited_by, coroutines_of, was_ga
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 
 __all__ = [
-    "await_until_next_cancel", "cancel_awaits", "cancels_only_awaits", "ends_without_clean_up", "keeps_first_result",
-    "leaves_transactions", "map_with_gather", "may_hide_attempts",
+    "ChildCancel", "TaskCancel", "await_until_next_cancel", "cancel_awaits", "cancels_only_awaits", "detaches_children",
+    "ends_without_clean_up", "has_catchable_cancel", "keeps_first_result", "leaves_transactions", "map_with_gather",
+    "may_hide_attempts",
 ]  # fmt: skip
 
 _WAITING_MODULES: Final = ("asyncio.locks", "asyncio.queues", "asyncio.tasks")
@@ -54,7 +56,7 @@ def cancel_awaits(tasks: Iterable[asyncio.Task[Any]], steps: Iterable[asyncio.Fu
         if modules[-1] in _WAITING_MODULES and type(future) is asyncio.Future and not future.done():
             futures[future] = None
     for future in futures:
-        future.set_exception(errors.RunCanceled(text))
+        future.set_exception(ChildCancel(text))
 
 
 # Formats 3 and 4
@@ -130,3 +132,22 @@ async def await_until_next_cancel(loop: asyncio.AbstractEventLoop, step: Step, c
         return await step.future
     except Exception:
         raise cancel from None
+
+
+# Formats 3 to 7
+
+# Both classes had the name Canceled, which the code may have passed to a step.
+ChildCancel: Final[type[errors.RunCanceled]] = type("Canceled", (errors.RunCanceled,), {})
+"""The error of a canceled child."""
+TaskCancel: Final[type[errors.Canceled]] = type("Canceled", (errors.RunCanceled, asyncio.CancelledError), {})
+"""The error with which the asyncio tasks of a canceled run resume."""
+
+
+def has_catchable_cancel(record: RunRecord) -> bool:
+    """Return whether the run's code gets ``TaskCancel`` and ``ChildCancel``, which are both an ``Exception``."""
+    return record.format < 8
+
+
+def detaches_children(record: RunRecord) -> bool:
+    """Return whether ``execute()`` is nothing but ``start()`` and ``result()``."""
+    return record.format < 8

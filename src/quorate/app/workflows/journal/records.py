@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
@@ -15,9 +16,12 @@ from quorate.app.values.exceptions import Exceptions, members_of
 from quorate.errors import CallFailed, Canceled, InvalidArgument, RunCanceled, StepFailed, WaitTimeout
 
 __all__ = [
+    "CANCEL_CHILD",
     "CHILD",
+    "CHILD_END",
     "KINDS_WITH_ATTEMPTS",
     "STEPS_MAX",
+    "UNDO",
     "Journal",
     "Parent",
     "Rejoin",
@@ -27,10 +31,12 @@ __all__ = [
     "compute_step_id",
     "describe_queue",
     "enqueue_time",
+    "find_canceled_children",
     "find_child",
     "identity_of",
     "is_child_failure",
     "is_subscription",
+    "key_after_start",
     "restore_error",
     "shorten",
     "split_subscription",
@@ -45,6 +51,11 @@ ERROR_TEXT_MAX: Final = 2000
 
 CHILD: Final = "child/"
 """A child's outcome is stored in the parent's journal under this prefix plus the key of the subscribing call."""
+CANCEL_CHILD: Final = "cancel_child"
+CHILD_END: Final = "end"
+"""The methods in the keys of the call that cancels the child of an ``execute()``, and of the wait for its end."""
+UNDO: Final = "undo/"
+"""The prefix of the keys of the steps that follow if a cancel ends a run that is stuck at a bug."""
 KINDS_WITH_ATTEMPTS: Final = ("step", "call", "read")
 """The kinds of steps that have attempts."""
 _SUBSCRIPTION: Final = re.compile(r"""(.+?) ('.*'|".*")\.(?:start|follow)""")
@@ -106,6 +117,23 @@ def is_subscription(entry: JournalEntry) -> bool:
     This is also true for a call to an ordinary component's method named ``start`` or ``follow``.
     """
     return entry.kind == "call" and entry.name.endswith((".start", ".follow"))
+
+
+def key_after_start(start_key: str, method: str) -> str:
+    """Return the key of the ``CANCEL_CHILD`` or the ``CHILD_END`` that belongs to the start of a child.
+
+    >>> key_after_start("Bill.start@1f#2", CHILD_END)
+    'Bill.end@1f#2'
+    """
+    workflow, _, rest = start_key.rpartition(".start@")
+    return f"{workflow}.{method}@{rest}"
+
+
+def find_canceled_children(entries: Mapping[str, JournalEntry], keys: Iterable[str]) -> set[str]:
+    """Return the keys of the starts of the children that the calls among ``keys`` have ended as canceled."""
+    starts = (key.replace(f".{CANCEL_CHILD}@", ".start@") for key in keys if f".{CANCEL_CHILD}@" in key)
+    outcomes = {start: entries.get(CHILD + start) for start in (start.removeprefix(UNDO) for start in starts)}
+    return {start for start, entry in outcomes.items() if entry and entry.error and entry.error.kind == "Canceled"}
 
 
 def is_child_failure(key: str, entry: JournalEntry) -> bool:

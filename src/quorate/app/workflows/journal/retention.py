@@ -64,7 +64,7 @@ class RetentionOptions(Protocol):
 
     @property
     def retention(self) -> float: ...
-    def retention_of(self, status: str) -> float: ...
+    def retention_of(self, record: RunFields) -> float: ...
 
 
 @final
@@ -220,7 +220,7 @@ class Retention(WorkKind):
 
     def _is_due(self, head: Head, options: RetentionOptions) -> bool:
         record = record_of(head)
-        retention = options.retention_of(record.status)
+        retention = options.retention_of(record)
         return record.ended is not None and not record.parents and record.ended + retention <= self._clock.now()
 
     def _erase(
@@ -233,7 +233,7 @@ class Retention(WorkKind):
         # run, and delete only the reminder. The run sets a new one when it has ended and notified its parents.
         if record.ended is None or record.parents:
             return state.submit(changes)
-        erase_at = record.ended + options.retention_of(record.status)
+        erase_at = record.ended + options.retention_of(record)
         if erase_at > self._clock.now():  # the workflow's retention is now longer
             changes.add(Entry("reminder", erasure_name(erase_at), b"", erase_at))
             return state.submit(changes)

@@ -52,8 +52,9 @@ class StoredRun(BaseStoredRun):
         _clock: Clock
 
     def __init__(
-        self, state: StateView, retention: Callable[[str], float], task_key: str, has_outputs: bool, clock: Clock
-    ) -> None:
+        self, state: StateView, retention: Callable[[RunRecord], float], task_key: str, has_outputs: bool,
+        clock: Clock,
+    ) -> None:  # fmt: skip
         BaseStoredRun.__init__(self, state, retention, clock)
         self._task_key = task_key
         """The key of a task's only step, or empty for a workflow."""

@@ -443,6 +443,7 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
         known_patches=run.program.patches, cancel="requested" if record.cancel == "requested" else "", timer=None,
         waits=(), reason="", line="", traceback="", patch_marks={}, generation=0, repairs=(), left_limit_at=None,
         has_ignored_cancel=record.has_ignored_cancel or record.cancel == "raised",
+        is_cancel_by_parent=record.is_cancel_by_parent and record.cancel == "requested",
         waits_for_clean_up=True, format=FORMAT,
         holder=run.surroundings.new_holder(),
     )  # fmt: skip
@@ -500,6 +501,8 @@ def end(
         parents_left -= notify_parents(run, parents, outcome)
     status = "completed" if error is None else "canceled" if error.kind == "Canceled" and record.cancel else "failed"
     reason, line, *_ = note or _NO_WARNING
+    if error is None and record.is_cancel_by_parent:
+        run.change(is_cancel_by_parent=False)
     run.change(
         status=status, ended=now, reason=reason if error is None else error.message[:500], line=line, waits=(),
         is_waiting=False, parents=parents_left, steps=run.position if run.replay is not None else record.steps,

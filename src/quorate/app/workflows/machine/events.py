@@ -108,7 +108,9 @@ class SignalRequest(Request):
 
 
 class CancelRequest(Request):
-    """A call of ``cancel()``."""
+    """A call of ``cancel()``, or the cancel of the ``execute()`` with which a parent has started the run."""
+
+    is_from_parent: bool = False
 
 
 class DeadlinePassed(Request):
@@ -136,12 +138,13 @@ class Resume(Request):
 
     ``position`` is the position of the first outcome to remove from the journal, or 0 to remove none. For a run that is
     waiting, ``position`` is nonzero only if this worker's code no longer matches the journal. ``deadline`` is in
-    seconds from now.
+    seconds from now. ``withdraws_cancel`` is set if the parent that has canceled the run was resumed.
     """
 
     from_step: int | None
     position: int
     deadline: float | None = None
+    withdraws_cancel: bool = False
 
 
 class Terminate(Request):

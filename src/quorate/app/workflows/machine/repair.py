@@ -20,6 +20,7 @@ from quorate.app.workflows.journal.records import (
     CHILD,
     KINDS_WITH_ATTEMPTS,
     Rejoin,
+    find_canceled_children,
     is_child_failure,
     is_subscription,
     shorten,
@@ -31,7 +32,7 @@ from quorate.errors import InvalidArgument
 
 __all__ = [
     "RepairBatch", "RepairPlan", "check_deadline", "find_journal_changes", "find_repair_position",
-    "find_repeated_starts", "plan_repair",
+    "find_repeated_starts", "must_begin_again", "plan_repair",
 ]  # fmt: skip
 
 Entries: TypeAlias = Mapping[str, JournalEntry]
@@ -64,29 +65,39 @@ class RepairPlan(NamedTuple):
 
 
 def check_deadline(run_name: str, record: RunRecord, now: float) -> None:
-    """Raise InvalidArgument if a failed run's deadline has passed. Resuming would cancel it at once and for good."""
-    if record.status == "failed" and record.deadline is not None and record.deadline <= now:
+    """Raise InvalidArgument if an ended run's deadline has passed. Resuming would cancel it at once and for good."""
+    if record.ended is not None and record.deadline is not None and record.deadline <= now:
         raise InvalidArgument(
             f"the deadline of {run_name} has passed at {to_datetime(record.deadline):%Y-%m-%d %H:%M:%S} UTC, so it "
             "would be canceled: resume it with a new deadline= (--deadline)"
         )
 
 
-def find_repair_position(run_name: str, entries: Entries, from_step: int | None) -> int:
+def must_begin_again(entries: Entries) -> bool:
+    """Return whether a canceled run has nothing to continue from: it has been undone, or has never begun."""
+    return any(entry.is_compensation for entry in entries.values()) or not _outcomes_in_order(entries)
+
+
+def find_repair_position(run_name: str, entries: Entries, from_step: int | None, *, is_canceled: bool = False) -> int:
     """Return the position from which ``resume()`` removes outcomes from the journal.
 
-    Without ``from_step``, this is the position of the failure that ended the run. :func:`plan_repair` may move it to an
-    earlier failure. Raises InvalidArgument if the run cannot be resumed in this way.
+    Without ``from_step``, this is the position of the failure that ended the run, or of the cancel if ``is_canceled``.
+    :func:`plan_repair` may move it to an earlier failure. Raises InvalidArgument if the run cannot be resumed so.
     """
     outcomes = _outcomes_in_order(entries)
+    next_position = max((entry.position for _, entry in outcomes), default=0) + 1
     if from_step != 1 and any(entry.is_compensation for entry in entries.values()):
         raise InvalidArgument(
             f"{run_name} has run a compensation, so it can only begin again: resume it with from_step=1 (--from-step 1)"
         )
     if from_step is not None:
-        if not 1 <= from_step <= (last := max((entry.position for _, entry in outcomes), default=0) + 1):
-            raise InvalidArgument(f"invalid from_step={from_step} for {run_name}: expected a position from 1 to {last}")
+        if not 1 <= from_step <= next_position:
+            raise InvalidArgument(
+                f"invalid from_step={from_step} for {run_name}: expected a position from 1 to {next_position}"
+            )
         return from_step
+    if is_canceled:
+        return entries["cancel"].position if "cancel" in entries else next_position
     error = entries[END].error
     assert error is not None, "the run has failed"
     failure_positions = [
@@ -113,12 +124,12 @@ def find_repair_position(run_name: str, entries: Entries, from_step: int | None)
 
 
 def find_journal_changes(
-    entries: Entries, from_step: int | None, position: int, create_trial: Callable[[], TrialReplay]
+    entries: Entries, from_step: int | None, position: int, create_trial: Callable[[], TrialReplay], cancel: str
 ) -> Retries:
     """Return what ``resume()`` does with a journal's entries.
 
     The result names the entries to attempt again, to remove, and to reuse at another position. It also names the
-    children to ask again for their outcomes.
+    children to ask again for their outcomes. ``cancel`` is that field of the run's record.
     """
     if from_step is not None:
         forgotten = {
@@ -127,7 +138,8 @@ def find_journal_changes(
             if entry.position >= position or (entry.kind in KINDS_WITH_ATTEMPTS and not entry.position)
         }
         return Retries(set(), forgotten | set(find_unused_outcomes(entries)), {}, set())
-    if (retries := find_retries(entries, position, create_trial)) is not None:
+    is_cancel_withdrawn = "cancel" in entries and cancel != "raised"
+    if (retries := find_retries(entries, position, create_trial, cancel)) is not None:
         return retries
     # The workflow's code does not match the journal. So fall back to the change that repeats no successful step:
     # attempt only the failed and canceled steps again. The run may then become stuck.
@@ -137,7 +149,7 @@ def find_journal_changes(
         if entry.position >= position and entry.kind in KINDS_WITH_ATTEMPTS
         and entry.error and entry.error.kind in ("StepFailed", "Canceled")
     }  # fmt: skip
-    return Retries(reopened, set(), {}, set())
+    return Retries(reopened, {"cancel"} if is_cancel_withdrawn else set(), {}, set())
 
 
 def find_repeated_starts(entries: Entries, forgotten: set[str], from_step: int | None) -> list[str]:
@@ -159,7 +171,7 @@ def plan_repair(
     ``entries_max`` and ``value_max`` limit the size of each commit.
     """
     repair = record.repairs[-1]
-    retries = find_journal_changes(entries, repair.from_step, repair.position, create_trial)
+    retries = find_journal_changes(entries, repair.from_step, repair.position, create_trial, record.cancel)
     changed_keys = retries.reopened | retries.forgotten | retries.displaced.keys()
     starts = find_repeated_starts(entries, retries.forgotten, repair.from_step)
     first_batch = RepairBatch(record_changes={"renewals": record.renewals + 1} if starts else {})
@@ -173,18 +185,19 @@ def plan_repair(
             name: anchor for name, anchor in record.patch_marks.items() if anchor.position < position
         }
     if repair.from_step is None:
-        children = retries.children
+        children = resumed = retries.children
     else:
         # A failed child may have been resumed meanwhile. So ask again for the outcome of each child, except for the
         # children that this run starts again.
         children = {name[len(CHILD) :] for name in entries if name.startswith(CHILD)} - set(starts)
+        resumed = set() if record.cancel else find_canceled_children(entries, retries.forgotten)
     renewals = first_batch.record_changes.get("renewals", record.renewals)
     parts = [
         first_batch,
         # An earlier resume() may have saved an outcome that a step has since reused. Only the step's entry records that
         # reuse. Delete the saved outcome first: without the step's entry, it would look unused and be reused again.
         *(RepairBatch({name: None}) for name in sorted(_find_used_saved_outcomes(entries))),
-        *_plan_rejoins(entries, children, resumes=repair.from_step is None),
+        *_plan_rejoins(entries, children, resumed),
         *(_forget_start(key, entries, renewals) for key in starts if key not in entries),
         *(
             _forget_start(key, entries, renewals)
@@ -215,12 +228,13 @@ def _find_used_saved_outcomes(entries: Entries) -> set[str]:
     return {name for name in entries if name.startswith(SAVED)} - set(find_unused_outcomes(entries))
 
 
-def _plan_rejoins(entries: Entries, children: set[str], *, resumes: bool) -> Iterator[RepairBatch]:
-    """Replace each child's stored failure with a request for the child's current outcome."""
+def _plan_rejoins(entries: Entries, children: set[str], resumed: set[str]) -> Iterator[RepairBatch]:
+    """Replace each child's stored failure with a request for its current outcome, or to resume it first."""
     for source in sorted(children):
         outcome, call = entries.get(CHILD + source), entries.get(source) or entries.get(KEPT + source)
         if outcome is not None and outcome.error is not None and call is not None:
-            yield RepairBatch({CHILD + source: None}, rejoins=[Rejoin.of(source, call, outcome, resumes=resumes)])
+            rejoin = Rejoin.of(source, call, outcome, resumes=source in resumed)
+            yield RepairBatch({CHILD + source: None}, rejoins=[rejoin])
 
 
 def _forget_start(key: str, entries: Entries, renewals: int) -> RepairBatch:
@@ -254,7 +268,7 @@ def _plan_entry_change(key: str, entry: JournalEntry, retries: Retries, record: 
         batch.entries[KEPT + key] = kept_entry
     elif step is not None:
         batch.entries.update([save_outcome(entry, step, record.generation)])
-    elif entry.kind == "cancel":
+    elif entry.kind == "cancel" and record.cancel == "raised":  # otherwise it has been withdrawn
         batch.record_changes["cancel"] = "requested"
     elif entry.kind == "signal" and entry.error is None:
         batch.unread.append(entry)

@@ -115,7 +115,7 @@ def _finish_repair(last_key: str, entry: JournalEntry, run: RunState) -> None:
         # Move q.now() forward to the time of resume(), so that a wait that timed out does not time out again at once.
         # If the run has queued for a limit since then, move q.now() to the present, so that the wait starts afresh.
         has_queued = bool(record.limit) and record.queued_at >= repair.at
-        resumed = max(run.now, repair.at) if has_queued else repair.at
+        resumed = max(run.now if has_queued else 0.0, repair.at, record.begins or 0.0)
         run.write().replaced += ((last_key, msgspec.structs.replace(entry, resumed=resumed)),)
     run.change(
         is_repairing=False, steps=entry.position, passed=min(record.passed, last_position - 1), patch_marks=anchors,

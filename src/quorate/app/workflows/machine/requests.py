@@ -124,7 +124,6 @@ def refuse_absent(run: RunState, event: object = None) -> None:
     raise NoSuchRun(f"{run.shown} does not exist: it was never started, or its retention has passed")
 
 
-@on(Resume, "ended")
 @on(Terminate, *TERMINAL)
 def refuse_ended(run: RunState, event: object = None) -> None:
     """Raise RunEnded."""
@@ -383,8 +382,12 @@ def _cancel_queued(run: RunState, event: CancelRequest | DeadlinePassed) -> None
         _request_cancel(run, event)
     else:
         reason = " because its deadline has passed" if isinstance(event, DeadlinePassed) else ""
-        run.change(cancel="raised")
+        run.change(cancel="raised", is_cancel_by_parent=_is_from_parent(event))
         end(run, b"", Error("Canceled", f"{run.shown} was canceled{reason}"))
+
+
+def _is_from_parent(event: CancelRequest | DeadlinePassed) -> bool:
+    return isinstance(event, CancelRequest) and event.is_from_parent
 
 
 @on(CancelRequest, "asleep", *WORKING, *STUCK)
@@ -394,12 +397,15 @@ def _request_cancel(run: RunState, event: CancelRequest | DeadlinePassed) -> Non
     A stuck run stays stuck, and gets that outcome when it is resumed or when a new owner retries it. The request is in
     the record, so it also reaches the next owner if the run moves before ``run()`` has received the cancel.
     """
+    is_by_deadline, is_by_parent = isinstance(event, DeadlinePassed), _is_from_parent(event)
     if not run.record.cancel:
-        run.change(cancel="requested", is_cancel_by_deadline=isinstance(event, DeadlinePassed))
+        run.change(cancel="requested", is_cancel_by_deadline=is_by_deadline, is_cancel_by_parent=is_by_parent)
         _wake(run)
+    # A resume() can withdraw a cancel that has one of these flags. Clear them, so that this second cause stays.
     elif run.record.is_cancel_by_deadline and isinstance(event, CancelRequest):
-        # resume(deadline=) withdraws a cancel that has this flag. Clear the flag, so that this explicit cancel() stays.
         run.change(is_cancel_by_deadline=False)
+    elif run.record.is_cancel_by_parent and not (is_by_deadline or is_by_parent):
+        run.change(is_cancel_by_parent=False)
 
 
 @on(DeadlinePassed, "absent", *TERMINAL)
@@ -421,7 +427,7 @@ def _cancel_at_deadline(run: RunState, event: DeadlinePassed) -> None:
 
 @on(Terminate, *QUEUED, "asleep", *WORKING, *STUCK)
 def _terminate(run: RunState, event: Terminate) -> None:
-    commit, steps = run.change(cancel="raised"), run.steps
+    commit, steps = run.change(cancel="raised", is_cancel_by_parent=False), run.steps
     if steps.running or steps.finished:
         # This commit may fail, so the attempts go on until it is durable. Their workers are then told, or ask.
         run.actions.append(KeepAttempts(unstored_results(run)))
@@ -457,7 +463,10 @@ def _signal_failed_run(run: RunState, event: SignalRequest) -> None:
 def _signal_ended_run(run: RunState, event: SignalRequest) -> None:
     if not event.is_message:
         refuse_ended(run)
-    run.actions.append(CountDropped(f"the signal {event.name} has arrived after the end of its run"))
+    if run.record.is_cancel_by_parent:
+        _signal_failed_run(run, event)
+    else:
+        run.actions.append(CountDropped(f"the signal {event.name} has arrived after the end of its run"))
 
 
 def _store_signal(run: RunState, event: SignalRequest) -> None:
@@ -513,7 +522,13 @@ def _return_outcome(run: RunState, event: ReturnOutcome) -> None:
     send_outcome(run, event.parent, event.outcome)
 
 
-ignore(ChildEnded, "absent", "ended")
+ignore(ChildEnded, "absent")
+
+
+@on(ChildEnded, "ended")
+def _store_outcome_if_resumable(run: RunState, event: ChildEnded) -> None:
+    if run.record.is_cancel_by_parent:
+        _store_outcome_of_child(run, event)
 
 
 @on(ChildEnded, *QUEUED, "asleep", *WORKING, *STUCK, "failed")
@@ -531,7 +546,7 @@ def _store_outcome_of_child(run: RunState, event: ChildEnded) -> None:
     if renewals < event.forgotten_before:
         return
     run.write().entries.append((CHILD + key, event.outcome, False))
-    if run.phase != "failed":
+    if run.phase not in TERMINAL:
         _wake(run)
     if run.replay is not None:
         waits_of(run).add_child(key, event.outcome)
@@ -609,14 +624,27 @@ def _resume_stuck(run: RunState, event: Resume) -> None:
     _wake(run)
 
 
+@on(Resume, "ended")
+def _resume_canceled_child(run: RunState, event: Resume) -> None:
+    if not (event.withdraws_cancel and run.record.is_cancel_by_parent):
+        refuse_ended(run)
+    _resume_failed(run, event)
+
+
 @on(Resume, "failed")
 def _resume_failed(run: RunState, event: Resume) -> None:
     _begin_repair(run, event)
     run.is_past_deadline = False
-    if run.record.cancel == "requested":
+    if event.withdraws_cancel:
+        run.change(cancel="", is_cancel_by_parent=False)
+    elif run.record.cancel == "requested":
         run.change(**pending_cancel_fields(run))
     if run.record.deadline is not None:
         run.write().reminders += ((DEADLINE, run.record.deadline),)
+    if event.withdraws_cancel and (run.record.begins or 0.0) > run.now:  # it was canceled during its delay
+        run.phase = "delayed"
+        run.change(is_queued=True, is_waiting=True).reminders += ((START, run.record.begins),)
+        return
     if run.record.left_limit_at is None and must_queue(run):
         enqueue(run, run.now)
         return

@@ -13,6 +13,7 @@ import msgspec
 from quorate.app.core.records.runs import Error, JournalEntry, RunRecord
 from quorate.app.workflows.journal.commit import ReadRows, WantedRows
 from quorate.app.workflows.journal.reading import LARGE_BYTES
+from quorate.app.workflows.journal.records import CHILD_END
 from quorate.app.workflows.replay.replay import Replay, Step
 
 __all__ = ["Waits", "entry_of_wait"]
@@ -168,7 +169,9 @@ class Waits:
     def _create_outcome(self, step: Step, arrival: JournalEntry | None, now: float) -> JournalEntry:
         entry = entry_of_wait(step)
         entry.ended = now
-        if arrival is not None:
+        if arrival is not None and step.key.rpartition("@")[0].endswith(f".{CHILD_END}"):
+            entry.value, entry.until = _ENCODED_NONE, None  # the code never receives the outcome of this child
+        elif arrival is not None:
             entry.value, entry.error, entry.until = arrival.value, arrival.error, None
         elif step.kind == "sleep":
             entry.value = _ENCODED_NONE

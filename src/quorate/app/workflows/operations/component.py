@@ -445,19 +445,32 @@ class Runs(Component[str]):
     async def rejoin(self, parent: Parent, outcome: JournalEntry, resumes: bool) -> None:
         """Subscribe a parent again after the parent's ``resume()``.
 
-        ``outcome`` is the failure that the parent received before. If ``resumes`` is true and this run has failed,
-        resume this run first. If the run that sent ``outcome`` is gone, or can no longer be resumed, the parent
-        receives the same failure again.
+        ``outcome`` is the failure that the parent received before. If ``resumes`` is true, and this run has failed or
+        was canceled by that parent, resume it first. If the run that sent ``outcome`` is gone, or can no longer be
+        resumed, the parent receives the same failure again.
         """
         driver = await self._load()
         if not family.is_same_run(driver.stored, outcome):
             await self._request(events.ReturnOutcome(parent, outcome))
             return
-        if resumes and driver.run.phase == "failed":
+        if resumes and driver.run.phase in TERMINAL:
             with _forward_refusals(), contextlib.suppress(InvalidArgument):
-                position = await family.check_repair(driver, self.engine, None, has_deadline=False)
-                await driver.request(events.Resume(None, position))
+                if (resume := await family.plan_resume(driver, self.engine, parent)) is not None:
+                    await driver.request(resume)
         await self._subscribe(parent)
+
+    @call(idempotent=True, retry=Retry(attempts=None))
+    async def cancel_child(self, incarnation: str) -> bool | None:
+        """Cancel the run if the parent with this ``incarnation`` has created it. Return whether to wait for its end.
+
+        A stuck run is not waited for. It executes nothing, and gets the cancel first if it ever continues. The parent
+        gets None if the run was erased together with this answer.
+        """
+        record = (await self._load()).stored.record
+        if record is None or record.ended is not None or not family.is_own_child(record, incarnation):
+            return False
+        await self._request(events.CancelRequest(is_from_parent=True))
+        return record.status != "stuck"
 
     @read
     async def check_child(self, parent: Parent, outcome: JournalEntry, was_new: bool) -> str:

@@ -105,7 +105,7 @@ class DeadlockFinder:
             return False
         self._seen.add((workflow, id))
         for wait in record.waits:
-            child, _, quoted_id = wait.name.removesuffix(".result").partition(" ")
+            child, _, quoted_id = wait.name.rpartition(".")[0].partition(" ")
             if wait.kind != "child" or not await self._is_blocked(child, ast.literal_eval(quoted_id)):
                 return False
         return True

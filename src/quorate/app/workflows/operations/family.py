@@ -24,18 +24,22 @@ from quorate.app.runtime.invocation import Refused
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.records import CHILD, Parent, find_child, identity_of
 from quorate.app.workflows.journal.stored import StoredRun
+from quorate.app.workflows.machine.events import Resume
 from quorate.app.workflows.machine.repair import (
     check_deadline,
     find_journal_changes,
     find_repair_position,
     find_repeated_starts,
+    must_begin_again,
 )
 from quorate.app.workflows.machine.requests import check_parents_notified
 from quorate.app.workflows.operations.driver import Driver
 from quorate.app.workflows.replay.trial import Retries
 from quorate.errors import InvalidArgument, QuorateError, Unreachable
 
-__all__ = ["RepairPreview", "check_child", "check_repair", "is_same_run", "preview_repair"]
+__all__ = [
+    "RepairPreview", "check_child", "check_repair", "is_own_child", "is_same_run", "plan_resume", "preview_repair",
+]  # fmt: skip
 
 T = TypeVar("T")
 
@@ -67,12 +71,12 @@ def is_same_run(stored: StoredRun, outcome: JournalEntry) -> bool:
     return stored.record is not None and stored.record.started <= outcome.started
 
 
-def _is_own_child(record: RunRecord, parent: Parent, *, was_new: bool) -> bool:
-    """Return whether ``parent`` created this run.
+def is_own_child(record: RunRecord, incarnation: str, *, was_new: bool = False) -> bool:
+    """Return whether the parent with this ``incarnation`` created this run.
 
     If the record names no ``creator``, return ``was_new``: whether the parent believes that its start created the run.
     """
-    return was_new if record.creator is None else identity_of(record.creator[0]) == identity_of(parent.incarnation)
+    return was_new if record.creator is None else identity_of(record.creator[0]) == identity_of(incarnation)
 
 
 async def check_child(driver: Driver, engine: Engine, parent: Parent, outcome: JournalEntry, was_new: bool) -> str:
@@ -80,22 +84,40 @@ async def check_child(driver: Driver, engine: Engine, parent: Parent, outcome: J
     stored, shown = driver.stored, driver.run.shown
     if not is_same_run(stored, outcome):
         return f"{shown} has been erased"
-    if not _is_own_child(stored.record, parent, was_new=was_new):
+    if not is_own_child(stored.record, parent.incarnation, was_new=was_new):
         return f"{shown} was not started by this run"
-    if stored.record.status == "canceled":
+    if stored.record.status == "canceled" and not stored.record.is_cancel_by_parent:
         return f"{shown} was canceled"
     try:
-        if stored.record.status == "failed":
-            await check_repair(driver, engine, None, has_deadline=False)
+        if stored.record.status in ("failed", "canceled"):
+            withdraws_cancel = stored.record.is_cancel_by_parent
+            await check_repair(driver, engine, None, has_deadline=False, withdraws_cancel=withdraws_cancel)
     except InvalidArgument as refusal:
         return str(refusal)
     return ""
 
 
+async def plan_resume(driver: Driver, engine: Engine, parent: Parent) -> Resume | None:
+    """Return the request that resumes this child together with its parent, or None if there is none.
+
+    Raises the errors of :func:`check_repair`.
+    """
+    record, from_step = driver.stored.record, None
+    withdraws_cancel = record.is_cancel_by_parent and is_own_child(record, parent.incarnation)
+    if record.status == "canceled" and withdraws_cancel:
+        from_step = 1 if must_begin_again(await (await driver.stored.reader()).read()) else None
+    elif record.status != "failed":
+        return None
+    position = await check_repair(driver, engine, from_step, has_deadline=False, withdraws_cancel=withdraws_cancel)
+    return Resume(from_step, position, None, withdraws_cancel)
+
+
 # Checks that run in the parent
 
 
-async def check_repair(driver: Driver, engine: Engine, from_step: int | None, *, has_deadline: bool) -> int:
+async def check_repair(
+    driver: Driver, engine: Engine, from_step: int | None, *, has_deadline: bool, withdraws_cancel: bool = False
+) -> int:
     """Check that the run can be resumed, and return the position of the first outcome to remove from its journal.
 
     If the run failed because of children, they are checked too. Changes nothing. Raises InvalidArgument, Overloaded,
@@ -103,13 +125,14 @@ async def check_repair(driver: Driver, engine: Engine, from_step: int | None, *,
     """
     stored, run, shown = driver.stored, driver.run, driver.run.shown
     entries = await (await stored.reader()).read()
-    position = find_repair_position(shown, entries, from_step)
+    position = find_repair_position(shown, entries, from_step, is_canceled=stored.record.status == "canceled")
     if not has_deadline:
         check_deadline(shown, stored.record, engine.clock.now())
     check_parents_notified(run)
     if from_step is not None or not any(name.startswith(CHILD) and entry.error for name, entry in entries.items()):
         return position
-    children = _plan_journal_changes(driver, engine, entries, None, position).children
+    cancel = "" if withdraws_cancel else run.record.cancel
+    children = _plan_journal_changes(driver, engine, entries, None, position, cancel).children
     if not children and any(entry.position == position and entry.kind == "child" for entry in entries.values()):
         raise InvalidArgument(
             f"{shown} has failed because of a child, and the code does not match its journal: deploy code that does, "
@@ -143,7 +166,7 @@ async def preview_repair(driver: Driver, engine: Engine, from_step: int | None) 
         position = find_repair_position("", entries, from_step)
     except InvalidArgument:
         return RepairPreview()
-    changes = _plan_journal_changes(driver, engine, entries, from_step, position)
+    changes = _plan_journal_changes(driver, engine, entries, from_step, position, run.record.cancel)
     start_keys = [key for key in find_repeated_starts(entries, changes.forgotten, from_step) if key in entries]
     record_after_resume = msgspec.structs.replace(stored.record, renewals=stored.record.renewals + 1)
 
@@ -173,11 +196,11 @@ async def preview_repair(driver: Driver, engine: Engine, from_step: int | None) 
 
 def _plan_journal_changes(
     driver: Driver, engine: Engine, entries: Mapping[str, JournalEntry], from_step: int | None,
-    position: int,
+    position: int, cancel: str,
 ) -> Retries:  # fmt: skip
     run = driver.run
     create_trial = functools.partial(engine.new_trial_replay, run.program, run.id, run.record)
-    return find_journal_changes(entries, from_step, position, create_trial)
+    return find_journal_changes(entries, from_step, position, create_trial, cancel)
 
 
 async def _call_child(engine: Engine, call: JournalEntry, method: str, *arguments: Any) -> Any:

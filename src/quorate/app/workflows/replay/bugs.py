@@ -34,6 +34,7 @@ class CanceledBug(msgspec.Struct, frozen=True):
     """How far a run had come when ``run()`` raised an unexpected exception (a bug) that made the run stuck.
 
     ``compensations`` counts the registered compensations, and ``steps`` has the keys of the steps without an outcome.
+    ``children`` has the keys with which ``execute()`` has started children that may be running.
 
     If the run is then canceled, these values are stored in the cancel's journal entry. A later replay with fixed code
     runs past the bug before it reaches the cancel. The replay then discards the steps and compensations that it has
@@ -42,6 +43,7 @@ class CanceledBug(msgspec.Struct, frozen=True):
 
     compensations: int
     steps: tuple[str, ...]
+    children: tuple[str, ...] = ()
 
 
 def describe_bug(program: Program, error: BaseException, subject: str) -> Fault:

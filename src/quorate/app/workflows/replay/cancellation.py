@@ -1,8 +1,8 @@
 """When a run is canceled, raises ``q.Canceled`` in ``run()`` and in the run's other asyncio tasks.
 
 asyncio's locks, queues and task groups stay consistent only if an interrupted await raises ``CancelledError``. But
-workflows catch ``q.Canceled``, which is an ``Exception``. So every asyncio task is canceled as usual, and then resumes
-with an error that derives from both classes.
+workflows catch ``q.Canceled``. So every asyncio task is canceled as usual, and then resumes with an error that derives
+from both classes.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ __all__ = [
 
 
 @final
-class Canceled(errors.RunCanceled, asyncio.CancelledError):
+class Canceled(errors.Canceled, asyncio.CancelledError):
     """An error that the workflow's code catches as ``q.Canceled``, and that asyncio treats as ``CancelledError``."""
 
 
@@ -37,11 +37,14 @@ class Cancellation:
     """Cancels the asyncio tasks of a run, and tracks the steps that they begin while they clean up.
 
     The tracking matters only for ``old_rules.ends_without_clean_up``. In all other runs,
-    ``clean_up.py`` waits for the tasks.
+    ``clean_up.py`` waits for the tasks. Each task resumes with an error of the class ``cls``.
     """
 
-    def __init__(self, loop: RunLoop, text: str, tasks: Collection[asyncio.Task[Any]]) -> None:
+    def __init__(
+        self, loop: RunLoop, cls: type[errors.Canceled], text: str, tasks: Collection[asyncio.Task[Any]]
+    ) -> None:
         self._loop: Final = loop
+        self._class: Final = cls
         self._message: Final = text
         self._tasks_not_resumed: Final = set(tasks)
         """The canceled tasks that have not resumed yet."""
@@ -70,7 +73,7 @@ class Cancellation:
         if not (has_pending_cancel(task) or awaited.cancelled() or is_cancellation(awaited.exception())):
             return arguments  # the task was awaiting another task, which has caught the cancel
         failed_future = self._loop.create_future()
-        failed_future.set_exception(Canceled(self._message))
+        failed_future.set_exception(self._class(self._message))
         return (failed_future,)
 
     def convert(self, error: BaseException) -> BaseException:
@@ -101,12 +104,12 @@ class Cancellation:
             self._loop.drain()
 
 
-def repeat_cancel(loop: RunLoop, cancel: Canceled) -> None:
+def repeat_cancel(loop: RunLoop, cancel: errors.Canceled) -> None:
     """Cancel the running task again, so that its next await raises the ``cancel`` that was caught and held back."""
     task = asyncio.current_task(loop)
     assert task is not None, "the code of a run calls this"
     task.uncancel()  # do not count the same cancel twice
-    Cancellation(loop, str(cancel), [task])
+    Cancellation(loop, type(cancel), str(cancel), [task])
 
 
 async def await_despite_cancels(
@@ -122,7 +125,7 @@ async def await_despite_cancels(
             try:
                 return await step.future, cancel
             except asyncio.CancelledError as later:
-                cancel = later if isinstance(later, Canceled) or _is_from_anyio(cancel) else cancel
+                cancel = later if isinstance(later, errors.Canceled) or _is_from_anyio(cancel) else cancel
                 if not may_wait():
                     break
             except Exception:

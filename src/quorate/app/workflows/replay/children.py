@@ -29,6 +29,8 @@ class StepMaker(NamedTuple):
     """Begins a call, and awaits its result."""
     wait: Callable[[Step, float | None], Awaitable[Any]]
     """Begins a wait with a timeout in seconds, and awaits its result."""
+    note_end: Callable[[str], None]
+    """Takes the key of the call that has subscribed to a child whose outcome has been received."""
 
 
 @final
@@ -45,8 +47,8 @@ class Children:
         self._subscriptions = subscriptions
         """For each child, the key of the step that has subscribed to its outcome."""
 
-    async def follow(self, step: Step, options: StartOptions | None = None) -> None:
-        """Subscribe to a child run's outcome. If ``step`` is a call of ``start()``, also start the child.
+    async def follow(self, step: Step, options: StartOptions | None = None) -> bool:
+        """Subscribe to a child run's outcome, and return if that worked. A call of ``start()`` also starts the child.
 
         The child sends its outcome to each subscriber when it ends. So the parent can still read the outcome after the
         child's retention has expired and the child has been erased.
@@ -60,8 +62,13 @@ class Children:
         step.arguments = msgspec.msgpack.encode((parent, step.arguments))
         # The child returns False if it has too many subscribers to accept this run. result() then subscribes again. The
         # answer None counts as a success: it means that the child already existed, or has been erased since.
-        if await self._steps.call(step) is not False:
+        if is_subscribed := await self._steps.call(step) is not False:
             self._subscriptions[f"{step.method.component}@{address_of(step.reference)}"] = step.key
+        return is_subscribed
+
+    async def start(self, step: Step, options: StartOptions | None) -> None:
+        """Start a child that goes on whatever happens to this run."""
+        await self.follow(step, options)
 
     def result(self, reference: Reference, seconds: float | None, decode: Callable[[bytes], Any]) -> Any:
         """Return the coroutine that waits for the outcome of another run."""
@@ -91,6 +98,7 @@ class Children:
 
     def _end_subscription(self, child: str, source: str) -> None:
         """Let the next ``result()`` ask again, unless this run has started the child. Its id may get a new run."""
+        self._steps.note_end(source)
         if (
             not old_rules.keeps_first_result(self._record)
             and ".follow@" in source

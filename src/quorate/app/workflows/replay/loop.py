@@ -74,6 +74,8 @@ class RunTask(asyncio.Task[Any]):
     """The last wait that the task has begun: a sleep, or a wait for a signal or a child run."""
     timers = 0
     """The number of running timers that the task has started."""
+    on_cancel: Callable[[], None] | None = None
+    """Called by ``cancel()``, and so before any other task can go on."""
 
     def __init__(self, number: int, coroutine: Any, **options: Any) -> None:
         self._number = number
@@ -93,6 +95,11 @@ class RunTask(asyncio.Task[Any]):
             return False
         self.cancels += 1
         self.awaited_at_cancel = self.awaited
+        loop: RunLoop = self.get_loop()  # type: ignore[assignment]
+        if loop.is_draining and (error := sys.exception()) not in (None, loop._outer_error):
+            loop.has_error |= not is_cancellation(error)
+        if self.on_cancel is not None:
+            self.on_cancel()
         return super().cancel(msg)
 
     def uncancel(self) -> int:

@@ -28,6 +28,7 @@ from quorate.app.model.members import members_of
 from quorate.app.model.methods import Method
 from quorate.app.model.retry import Retry
 from quorate.app.runtime._stacks import FrameCopy
+from quorate.app.state.runs import RunFields
 from quorate.app.values.forwarding import with_forwarded_flags
 from quorate.app.values.hidden import conceal_error, needs_concealing
 from quorate.app.values.shapes import Shapes
@@ -186,9 +187,11 @@ class Program:
         """The string literals that the workflow's methods pass to ``patched()``."""
         return tuple(sorted({name for member in self._members.values() for name in _patches_of(member)}))
 
-    def retention_of(self, status: str) -> float:
-        """Return the retention, in seconds, of a run that has ended with this status."""
-        return self.failed_retention if status == "failed" else self.retention
+    def retention_of(self, record: RunRecord | RunFields) -> float:
+        """Return the retention of an ended run, in seconds. A run that its parent has canceled can still be resumed."""
+        if record.status == "failed":
+            return self.failed_retention
+        return max(self.retention, self.failed_retention) if record.is_cancel_by_parent else self.retention
 
     def method(self, policy: StepPolicy) -> Method:
         """Return the :class:`Method` of a step.

@@ -25,6 +25,7 @@ from typing import Any, Final, NoReturn, final
 
 import msgspec
 
+from quorate import errors
 from quorate.app.calling.reference import Calls, Reference
 from quorate.app.core._core import BaseReplay, target_of
 from quorate.app.core.records.runs import INPUT, Error, JournalEntry, Kind
@@ -32,7 +33,14 @@ from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.methods import Method
 from quorate.app.workflows.journal import old_rules
-from quorate.app.workflows.journal.records import STEPS_MAX, StartOptions, restore_error, shorten, to_stored_error
+from quorate.app.workflows.journal.records import (
+    STEPS_MAX,
+    UNDO,
+    StartOptions,
+    restore_error,
+    shorten,
+    to_stored_error,
+)
 from quorate.app.workflows.replay.bugs import CanceledBug, describe_bug, find_waiting_line, report_unawaited
 from quorate.app.workflows.replay.cancellation import (
     Canceled,
@@ -44,6 +52,7 @@ from quorate.app.workflows.replay.cancellation import (
 )
 from quorate.app.workflows.replay.children import Children, StepMaker
 from quorate.app.workflows.replay.clean_up import CleanUp, cancel_except
+from quorate.app.workflows.replay.executions import Executions
 from quorate.app.workflows.replay.loop import RunLoop, RunTask
 from quorate.app.workflows.replay.patches import PATCHES_MAX, Patches
 from quorate.app.workflows.replay.program import POLICY, Program
@@ -53,6 +62,7 @@ from quorate.app.workflows.replay.steps import (
     Fault,
     Step,
     address_of,
+    await_in_order,
     describe_different_arguments,
     describe_different_database,
     describe_different_step,
@@ -215,7 +225,9 @@ class Replay(BaseReplay):
     """The asyncio tasks that ``_end_tasks()`` found at its start, without those created later by their clean-up."""
     _late_cancel: Error | None = None
     """The error for a cancel of the run that arrived after ``run()`` had ended, while other tasks were cleaning up."""
-    _postponed_cancel: Canceled | None = None
+    _executions: Executions | None = None
+    """The children of ``execute()``. None until the code first calls that."""
+    _postponed_cancel: errors.Canceled | None = None
     """The run's ``Canceled`` error, held back so that ``run()`` first gets the result of a committed transaction."""
 
     @cached_property
@@ -225,8 +237,12 @@ class Replay(BaseReplay):
 
     @property
     def _children(self) -> Children:  # not cached, because that would create a reference cycle
-        steps = StepMaker(self.line, self._number, self._await, self._wait)
+        steps = StepMaker(self.line, self._number, self._await, self._wait, self._note_end_of_child)
         return Children(self.program.name, self.id, self._record, steps, self._subscriptions)
+
+    def _note_end_of_child(self, key: str) -> None:
+        if self._executions is not None:
+            self._executions.note_end(key)
 
     def _load_patches(self) -> Patches:
         """Return the state of ``patched()``, which is created on first use."""
@@ -348,6 +364,8 @@ class Replay(BaseReplay):
             pass  # an earlier outcome in the same commit has made the code stop waiting for this one
         elif (step := self._find_matching_step(key, entry)) is not None:
             del (self.steps if key in self.steps else self.waits)[key]
+            if self._executions is not None:
+                self._executions.note_call(key, entry)
             if self.fault is not None:
                 return False
             if self._timers is not None and self._timers.fire(key):
@@ -410,6 +428,8 @@ class Replay(BaseReplay):
             self.refuse(f"{step.name} raised {error.type}, which is not declared: add it with @app.error", step.line)
         elif step.kind == "child" and entry.until is not None:
             step.future.set_exception(_ResultTimeout(str(error)))
+        elif isinstance(error, errors.Canceled) and old_rules.has_catchable_cancel(self._record):
+            step.future.set_exception(old_rules.ChildCancel(str(error)))
         else:
             step.future.set_exception(error)
 
@@ -432,7 +452,10 @@ class Replay(BaseReplay):
             return
         elif not old_rules.cancels_only_awaits(entry):
             self._restart = None  # the cancel overrides a restart whose clean-up is still under way
-            self._cancellation = Cancellation(self.loop, text, self.loop.tasks)
+            if self._executions is not None:
+                self._executions.cancel_all()
+            cls = old_rules.TaskCancel if old_rules.has_catchable_cancel(self._record) else Canceled
+            self._cancellation = Cancellation(self.loop, cls, text, self.loop.tasks)
         else:
             waits = [step for step in self.waits.values() if not (self._timers and step.key in self._timers)]
             pending = [step for step in (*self.steps.values(), *waits) if not step.is_abandoned]
@@ -442,8 +465,9 @@ class Replay(BaseReplay):
         self.is_canceled = self.loop.tracks_clean_up = True
 
     def _describe_progress(self) -> CanceledBug:
-        """Return the number of registered compensations, and the keys of the steps that have no outcome yet."""
-        return CanceledBug(len(self._compensations), tuple(self.steps))
+        """Return the number of registered compensations, and the steps and children that have no outcome yet."""
+        children = () if self._executions is None else self._executions.open_keys()
+        return CanceledBug(len(self._compensations), tuple(self.steps), children)
 
     def _cancel_run_stuck_at_bug(self, bug: CanceledBug, text: str) -> None:
         """Cancel a run that became stuck because ``run()`` raised an exception: run its compensations, and end it.
@@ -455,7 +479,8 @@ class Replay(BaseReplay):
         warning, fault = self.warning, self._end_tasks()
         self.is_unloaded = self.loop.is_quiet = False
         self.warning, self.fault, self.is_ending = warning, fault, True
-        if len(self._compensations) < bug.compensations or not self.steps.keys() >= set(bug.steps):
+        has_children = not bug.children if self._executions is None else self._executions.keep_only(bug.children)
+        if len(self._compensations) < bug.compensations or not (has_children and self.steps.keys() >= set(bug.steps)):
             self.refuse(
                 "the code does not match the journal: run() lacks steps or compensations that it had when it was "
                 "canceled. Deploy code that has them again",
@@ -468,7 +493,7 @@ class Replay(BaseReplay):
             step.is_abandoned = False
             # A step's key is its target plus a counter for that target. The prefix gives compensations their own
             # counters, so that their keys do not depend on which steps the fixed code began after the bug.
-            step.target = f"undo/{step.target}"
+            step.target = UNDO + step.target
         self._counts.clear()
         self._load_patches().forget_anchors()
         self._start_main(self._end(Ending(error=Error("Canceled", text))))
@@ -521,11 +546,13 @@ class Replay(BaseReplay):
             if ending.error is None and self._restart is None:
                 if self.fault is None:
                     self.fault = self._bug = describe_bug(program, raised, "run()")
+                    if self._executions is not None:
+                        self._executions.withdraw_cancels()
                 return
         await self._end(ending)
 
     async def _end(self, ending: Ending) -> None:
-        """End the other asyncio tasks, wait for open steps, compensate after an error, and set ``ending``."""
+        """End the other asyncio tasks, open steps and children, compensate after an error, and set ``ending``."""
         is_cancelable = not self.program.is_transaction
         has_returned = is_cancelable and ending.error is None and self._restart is None
         # A cancel is "missed" if it has been requested, but run() has returned before the cancel was delivered.
@@ -567,6 +594,10 @@ class Replay(BaseReplay):
             return
         if self._restart is not None:
             ending = Ending(self._restart, is_restart=True)
+        if self._executions is not None:
+            if ending.error is not None:
+                self._executions.cancel_all()
+            await self._executions.wait_for_ends()
         for step in reversed(self._compensations) if ending.error is not None else ():
             await self._await(self._number(step))
         self.ending = ending
@@ -669,8 +700,20 @@ class Replay(BaseReplay):
         """
         step = self._number(self._prepare_call(reference, method, arguments, named))
         if method.name == "start" and is_workflow(reference):
-            return self._children.follow(step, options)
+            return self._children.start(step, options)
         return self._await(step)
+
+    def execute(
+        self, reference: Reference, input: Any, options: StartOptions | None, seconds: float | None,
+        decode: Callable[[bytes], Any],
+    ) -> Coroutine[Any, Any, Any]:  # fmt: skip
+        """Return the coroutine that starts another run, and waits for its outcome."""
+        start = self._number(self._prepare_call(reference, reference.definition.methods["start"], (input,), {}))
+        follow, result = self._children.follow(start, options), self.result(reference, seconds, decode)
+        if old_rules.detaches_children(self._record):
+            return await_in_order(follow, result)
+        self._executions = self._executions or Executions(self, self._record.incarnation)
+        return self._executions.execute(start, follow, result)
 
     def encoded_step(self, policy: Any) -> Coroutine[Any, Any, Any]:
         """Return the coroutine for the step of a task. Its result stays encoded, and so keeps the flags of secrets."""
@@ -731,12 +774,14 @@ class Replay(BaseReplay):
             self.refuse(f"a run has at most {self.steps_max:,} steps: call self.restart() before that", step.line)
 
     async def _await(self, step: Step) -> Any:
+        if self._executions is not None and self._executions.ending and step.kind not in WAITS:
+            await self._executions.hold_step()
         try:
             return await self._begin(step)
         except asyncio.CancelledError as cancel:
             self._abandon(step)
             is_transaction = step.kind == "step" and step.policy.transaction is not None and step.key in self.steps
-            must_wait = isinstance(cancel, Canceled) or not old_rules.leaves_transactions(self._record)
+            must_wait = isinstance(cancel, errors.Canceled) or not old_rules.leaves_transactions(self._record)
             if is_transaction and must_wait and not self.is_unloaded:
                 return await self._await_transaction(step, cancel)
             raise
@@ -754,7 +799,7 @@ class Replay(BaseReplay):
             result, cancel = await await_despite_cancels(
                 self.loop, step, cancel, lambda: step.key in self.steps and not self.is_unloaded
             )
-        if not isinstance(cancel, Canceled):
+        if not isinstance(cancel, errors.Canceled):
             cancel_at_next_await(self.loop, cancel, count, self._has_left_run)
         elif not self.program.is_transaction:
             self._postponed_cancel = cancel

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from typing import Final, NamedTuple
+from collections.abc import Coroutine
+from typing import Any, Final, NamedTuple, TypeVar
 
 from quorate.app.calling.reference import Reference
 from quorate.app.core._core import Ending, Step
@@ -14,9 +16,11 @@ from quorate.app.model.methods import Method
 from quorate.app.workflows.replay.program import Program
 
 __all__ = [
-    "WAITS", "Ending", "Fault", "Step", "address_of", "describe_different_arguments", "describe_different_database",
-    "describe_different_step", "is_workflow", "why_not_a_step",
+    "WAITS", "Ending", "Fault", "Step", "address_of", "await_in_order", "describe_different_arguments",
+    "describe_different_database", "describe_different_step", "is_workflow", "why_not_a_step",
 ]  # fmt: skip
+
+T = TypeVar("T")
 
 WAITS: Final = ("sleep", "signal", "child")
 """The kinds of steps that only wait, so that the worker has nothing to execute for them."""
@@ -37,6 +41,13 @@ class Fault(NamedTuple):
 def is_workflow(reference: Reference) -> bool:
     """Return whether a reference points to a workflow's run, and not to another kind of component."""
     return bool(reference.definition.is_workflow)
+
+
+async def await_in_order(first: Coroutine[Any, Any, object], second: Coroutine[Any, Any, T]) -> T:
+    """Await one coroutine and then another, and return the result of the second."""
+    with contextlib.closing(second):
+        await first
+        return await second
 
 
 def describe_different_arguments(step: Step, difference: str = "") -> str:

@@ -23,7 +23,7 @@ import msgspec
 from quorate.app.core.records.runs import INPUT, Error, JournalEntry
 from quorate.app.values.exceptions import members_of
 from quorate.app.workflows.journal.kept import find_saved_key, find_unused_outcomes, has_same_arguments
-from quorate.app.workflows.journal.records import CHILD, KINDS_WITH_ATTEMPTS, is_child_failure
+from quorate.app.workflows.journal.records import CHILD, KINDS_WITH_ATTEMPTS, find_canceled_children, is_child_failure
 from quorate.app.workflows.replay.loop import RunLoop
 from quorate.app.workflows.replay.replay import Replay
 from quorate.app.workflows.replay.steps import WAITS, Ending, Step
@@ -132,13 +132,14 @@ def _related_errors(error: BaseException | None) -> list[BaseException]:
 
 
 def find_retries(
-    entries: Mapping[str, JournalEntry], position: int, create_trial: Callable[[], TrialReplay]
+    entries: Mapping[str, JournalEntry], position: int, create_trial: Callable[[], TrialReplay], cancel: str
 ) -> Retries | None:
     """Return how ``resume()`` must change the journal of a run that failed at the outcome at ``position``.
 
-    Return None if the code does not match the journal.
+    Return None if the code does not match the journal. Unless ``cancel``, the field of the run's record, is "raised",
+    a cancel in the journal has been withdrawn.
     """
-    search = _RetrySearch(entries, create_trial)
+    search = _RetrySearch(entries, create_trial, cancel)
     return search.find(position) if search.replay_history() else None
 
 
@@ -146,8 +147,9 @@ def find_retries(
 class _RetrySearch:
     """Replays one journal repeatedly, without effects, until it has found all unhandled failures."""
 
-    def __init__(self, entries: Mapping[str, JournalEntry], create: Callable[[], TrialReplay]) -> None:
+    def __init__(self, entries: Mapping[str, JournalEntry], create: Callable[[], TrialReplay], cancel: str) -> None:
         self._create_trial = create
+        self._cancel = cancel
         self._stored_entries = entries
         self._outcome_keys = sorted(
             (key for key in entries if entries[key].position), key=lambda k: entries[k].position
@@ -292,7 +294,12 @@ class _RetrySearch:
             return set()
         with self._start_trial() as trial:
             delivered: list[str] = []
-            self._simulate_rest_of_run(trial, self._replay_without_unhandled(trial, delivered), delivered)
+            undelivered = self._replay_without_unhandled(trial, delivered)
+            # The run has canceled these children only because of the failure, so its code must not see that.
+            canceled = {CHILD + key for key in find_canceled_children(self._stored_entries, undelivered)}
+            if not self._cancel and (canceled := canceled - self._unhandled_keys):
+                return canceled
+            self._simulate_rest_of_run(trial, undelivered, delivered)
             causes, is_inconclusive = self._find_cause(trial, delivered), trial.fault is not None
         if causes and is_exact:
             return {causes[0]}
@@ -349,7 +356,7 @@ class _RetrySearch:
         for key in self._outcome_keys:
             step, entry = trial.find_open(key), self._tagged_entries[key]
             is_awaited = step is not None and not step.is_abandoned
-            if entry.kind == "cancel" or (
+            if (entry.kind == "cancel" and self._cancel == "raised") or (
                 self._awaits_same_step(trial, key) and not (is_awaited and self._needs_retry(key))
             ):
                 trial.deliver(key, entry)
