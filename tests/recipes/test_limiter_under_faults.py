@@ -82,12 +82,13 @@ def test_flood_of_distinct_keys_takes_bounded_memory() -> None:
     buckets = Buckets(1.0, 100, 0, lambda seconds, number: None, lambda: 1.0)
     holding = bytes(1) + (1).to_bytes(2, "little") + (5).to_bytes(8, "little") + bytes(8)
     reply = Reply[None]()
+    buckets.wait("first", 1, reply)  # keeps the turn, so that the others are sent together
+    buckets.answered(bytes(19))
     for first in range(0, 125_000, 500):
         for key in range(first, first + 500):
             buckets.wait(key, 1, reply)
             buckets.hit(key, 1)  # a second hit makes the key worth holding tokens for
-        parts = buckets.next_request()
-        wanted = [part.arguments[7] for part in parts]
-        buckets.answered(parts, b"".join(holding if tokens else bytes(19) for tokens in wanted))
+        wanted = [arguments[7] for arguments in buckets.next_request(reply)]
+        buckets.answered(b"".join(holding if tokens else bytes(19) for tokens in wanted))
     assert len(buckets) <= 101_000
     assert 49_000 < sum(bool(buckets.held(key)) for key in range(125_000)) <= 50_500

@@ -112,7 +112,7 @@ cdef class Part:
     cdef list waiters, resets
     cdef uint64_t spent
     cdef double deadline
-    cdef readonly tuple arguments  # of commands.from_bucket
+    cdef tuple arguments
 
 
 cdef str name_of(object key):
@@ -144,6 +144,9 @@ cdef class Buckets:
     cdef object urgent    # buckets for which callers wait
     cdef object queued    # buckets with something to report or to refill
     cdef list timed       # a heap of (deadline, holder, bucket) for the holdings; a deadline may have moved on since
+    cdef object asker     # who has the turn to send a request, or None
+    cdef list parts       # of the request that is under way
+    cdef public bint is_paused  # no request is sent
     cdef double due_at    # when the queued buckets need a request
     cdef double alarm_at
     cdef double used_at
@@ -153,6 +156,7 @@ cdef class Buckets:
         self.set_alarm, self.clock = set_alarm, clock
         self.next_holder = int.from_bytes(os.urandom(8)) >> 1
         self.buckets, self.by_age, self.urgent, self.queued, self.timed = {}, deque(), deque(), deque(), []
+        self.parts = []
         self.due_at = self.alarm_at = INFINITY
         self.used_at = self.now()
 
@@ -230,7 +234,10 @@ cdef class Buckets:
     # Callers that wait
 
     def wait(self, key, cost, reply, /):
-        """Let a hit wait for the cluster, or a reset if ``cost`` is None. :meth:`answered` returns its reply."""
+        """Let a hit wait for the cluster, or a reset if ``cost`` is None. :meth:`answered` returns its reply.
+
+        If nobody else waits or asks, return a request for this key alone, for which ``reply`` has the turn. Otherwise return [].
+        """
         cdef str name = name_of(key)
         cdef bytes encoded = self.encoded(name)
         cdef double now = self.now()
@@ -246,7 +253,13 @@ cdef class Buckets:
             else:
                 bucket.waiters = bucket.waiters or []
                 bucket.waiters.append((int(cost), reply))
-            self.hurry(bucket)
+            if self.asker is not None or self.is_paused or self.urgent:
+                self.hurry(bucket)
+                return []
+            self.asker = reply
+            self.sequence += 1
+            self.parts = [self.part_for(bucket, now)]
+            return self.arguments()
 
     cpdef bytes encoded(self, key):
         """Return the bytes of a key in the store. Raises InvalidArgument."""
@@ -291,15 +304,23 @@ cdef class Buckets:
 
     # Requests
 
-    def next_request(self):
-        """Return the parts of the next request, or an empty list if none is due. Only one may be under way."""
+    def next_request(self, asker, /):
+        """Return the arguments of `commands.from_bucket` for each part of a request, and give ``asker`` the turn.
+
+        Return [] if none is due, or if another has the turn. Only one request is under way at a time.
+        """
         cdef double now = self.now()
         with cython.critical_section(self):
-            if not self.urgent and now + 0.001 < self.next_due():
+            if (self.asker is not None and self.asker is not asker) or self.is_paused or now + 0.001 < self.next_due(now):
                 return []
+            self.asker = asker
             self.queue_returns(now)
             self.sequence += 1
-            return self.gather_parts(now)
+            self.parts = self.gather_parts(now)
+            return self.arguments()
+
+    cdef list arguments(self):
+        return [(<Part> part).arguments for part in self.parts]
 
     cdef list gather_parts(self, double now):
         cdef list parts = []
@@ -320,7 +341,9 @@ cdef class Buckets:
         self.due_at = now if self.queued else INFINITY
         return parts
 
-    cdef double next_due(self) except? -1:
+    cdef double next_due(self, double now) except? -1:
+        if self.urgent:
+            return now
         while self.timed and self.timed[0][0] < (<Bucket> self.timed[0][2]).deadline:
             self.time_holding(heappop(self.timed)[2])
         return min(self.due_at, <double> self.timed[0][0] + REPORT_SECONDS) if self.timed else self.due_at
@@ -352,6 +375,7 @@ cdef class Buckets:
     cdef Part part_for(self, Bucket bucket, double now):
         cdef Part part = Part.__new__(Part)
         cdef list waiters = [waiter for waiter in bucket.waiters or () if not waiter[1].done]
+        cdef list resets = [reply for reply in bucket.resets or () if not reply.done]
         cdef uint64_t wanted = self.wanted_tokens(bucket)
         cdef uint64_t kept = bucket.tokens
         # A deadline never moves back, so the holding outlasts it even if the answer is lost.
@@ -363,7 +387,7 @@ cdef class Buckets:
         bucket.left += bucket.tokens - kept
         bucket.tokens = kept
         part.bucket, part.spent, part.deadline = bucket, bucket.spent, now + hold
-        part.waiters, part.resets = waiters[:TAKE_COSTS_MAX], bucket.resets or []
+        part.waiters, part.resets = waiters[:TAKE_COSTS_MAX], resets
         bucket.waiters, bucket.resets = waiters[TAKE_COSTS_MAX:] or None, None
         bucket.is_asked, bucket.is_outdated, bucket.was_hit = True, False, False
         part.arguments = (
@@ -373,7 +397,7 @@ cdef class Buckets:
         )
         return part
 
-    def answered(self, list parts not None, bytes body not None, /):
+    def answered(self, bytes body not None, /):
         """Take the result of a request. Return (reply, outcome) for callers that need not wait any longer.
 
         An outcome is a verdict, None for a reset, or the number of a limit of the store.
@@ -382,9 +406,10 @@ cdef class Buckets:
         cdef const uint8_t *result = <const uint8_t *> PyBytes_AS_STRING(body)
         cdef list outcomes = []
         cdef Part part
-        if len(body) != len(parts) * RESULT_BYTES:
-            raise ValueError(f"a result of {len(body)} bytes for {len(parts)} parts")
+        if len(body) != len(self.parts) * RESULT_BYTES:
+            raise ValueError(f"a result of {len(body)} bytes for {len(self.parts)} parts")
         with cython.critical_section(self):
+            parts, self.parts = self.parts, []
             for part in parts:
                 part.bucket.is_asked = False
                 if result[0]:
@@ -441,13 +466,14 @@ cdef class Buckets:
             self.urgent.remove(bucket)
         return 0
 
-    def failed(self, list parts not None, bint repeats, /):
+    def failed(self, bint repeats, /):
         """End a request without a result, and return the replies of all callers that wait. ``repeats``: report again."""
         cdef double now = self.now()
         cdef list replies = []
         cdef Part part
         cdef Bucket bucket
         with cython.critical_section(self):
+            parts, self.parts = self.parts, []
             for part in parts:
                 part.bucket.is_asked = False
                 replies += abandon(part)
@@ -461,25 +487,38 @@ cdef class Buckets:
             self.urgent = deque()
         return replies
 
+    def end_turn(self, asker, /):
+        """End the turn of ``asker`` if it has it, and set an alarm for the next request. An unanswered one is repeated."""
+        cdef double now = self.now()
+        cdef double seconds
+        cdef Part part
+        with cython.critical_section(self):
+            if self.asker is asker:
+                for part in self.parts:
+                    self.repeat(part)
+                self.asker, self.parts = None, []
+            seconds = self.needed_alarm(min(self.next_due(now), now + ALARM_MAX if self.timed else INFINITY), now)
+        if seconds < INFINITY:
+            self.set_alarm(seconds, self.alarm)
+
+    cdef int repeat(self, Part part) except -1:
+        cdef Bucket bucket = part.bucket
+        bucket.is_asked = False
+        bucket.waiters, bucket.resets = part.waiters + (bucket.waiters or []), part.resets + (bucket.resets or [])
+        return self.hurry(bucket)
+
     # Alarms
 
     cdef inline double needed_alarm(self, double due, double now) noexcept:
         """Return the seconds until a new alarm, unless the present one is early enough."""
         cdef double seconds = max(due - now, 0.0)
-        if due == INFINITY or (self.alarm_at - now <= 2 * seconds + 0.001):
+        if due == INFINITY or self.asker is not None or self.is_paused:
+            return INFINITY
+        if -REPORT_SECONDS < self.alarm_at - now <= 2 * seconds + 0.001:  # Ctrl-C may have kept an overdue one from being set
             return INFINITY
         self.alarm += 1
         self.alarm_at = now + seconds
         return seconds
-
-    def keep_alarm(self):
-        """Set an alarm for the next request, unless there is one."""
-        cdef double now = self.now()
-        cdef double seconds
-        with cython.critical_section(self):
-            seconds = self.needed_alarm(min(self.next_due(), now + ALARM_MAX if self.timed else INFINITY), now)
-        if seconds < INFINITY:
-            self.set_alarm(seconds, self.alarm)
 
     def take_alarm(self, uint64_t number, /):
         """Return whether this alarm was not replaced."""
@@ -501,7 +540,7 @@ cdef class Buckets:
                     bucket.left, bucket.quiet_seconds, bucket.quiet_until, bucket.is_outdated = self.burst, 0, 0, True
 
     def return_all(self):
-        """Let the next requests return all tokens. Return whether there is anything to send."""
+        """Let the next requests return all tokens."""
         cdef Bucket bucket
         with cython.critical_section(self):
             for _, _, bucket in self.timed:
@@ -509,7 +548,11 @@ cdef class Buckets:
                 if bucket.tokens or bucket.spent or bucket.is_asked:
                     self.enqueue(bucket, 0.0)
             self.timed = []
-            return bool(self.queued)
+
+    @property
+    def has_reports(self):
+        """Whether the cluster has yet to learn of tokens that were spent or returned."""
+        return bool(self.queued or self.parts)
 
     @property
     def idle_seconds(self):

@@ -1,8 +1,8 @@
-"""The requests of a rate limiter: one flow in the background asks the cluster for all keys at once.
+"""The requests of a rate limiter: `_buckets.pyx` decides what to ask, and `store/buckets.pxi` answers.
 
-`_buckets.pyx` decides what to ask, and `store/buckets.pxi` answers. A hit that cannot be decided in the process waits
-for that flow, so concurrent hits share a commit, and a canceled one disturbs no other. A second flow follows resets,
-because a process refuses an empty bucket without asking.
+One request is under way at a time. A hit that cannot be decided in the process sends one for its own key, or else waits
+for the next, which a flow in the background sends for all keys at once. That flow also refills and returns tokens.
+Another one follows resets, because a process refuses an empty bucket without asking.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, Literal, final
+from typing import Any, Final, Literal, final
 
 from quorate._process.forks import after_fork
 from quorate.backends.reply import Reply
-from quorate.client.flow import Flow, Pause
+from quorate.client.flow import Flow, Pause, run
 from quorate.client.keys import Key
 from quorate.client.outcomes import checked, error_of
 from quorate.client.rollback import HistoryMark
@@ -31,7 +31,7 @@ from quorate.errors import (
     Rejected,
     RequestTimeout,
 )
-from quorate.recipes._buckets import IDLE_SECONDS, Buckets, Part, Verdict
+from quorate.recipes._buckets import IDLE_SECONDS, Buckets, Verdict
 from quorate.recipes.context import RecipeContext
 from quorate.recipes.endless import is_temporary
 from quorate.recipes.names import Name, wait_for_events
@@ -116,9 +116,6 @@ class Refills:
         rate = self.figures.rate / self.figures.per
         self.buckets = Buckets(rate, self.figures.burst, len(self._key) + 1, self._set_alarm, self._clock)
         self._outage: QuorateError | None = None  # why the last request failed, until the cluster answers again
-        self._when_idle: list[Reply[None]] = []
-        # Only the background loop uses these.
-        self._is_asking = False
         self._is_following = False
 
     # Callers
@@ -149,18 +146,25 @@ class Refills:
 
     def give_back(self, timeout: float) -> None:
         """Return the held tokens, which would otherwise count as spent. Blocks."""
-        if self._outage is None and self.buckets.return_all():
-            idle = Reply[None]()
-            self._when_idle.append(idle)
-            with contextlib.suppress(QuorateError):
-                self._context.backend.background.start(self._ask())
-                idle.wait(min(timeout, GOODBYE_SECONDS))
+        deadline = time.monotonic() + min(timeout, GOODBYE_SECONDS)
+        self.buckets.return_all()
+        while self.buckets.has_reports and self._outage is None and (left := deadline - time.monotonic()) > 0:
+            run(self._ask(left))
+            if self.buckets.has_reports:  # another request is under way
+                time.sleep(0.002)
 
     def _wait(self, key: LimiterKey, cost: int | None, timeout: float) -> Flow[Verdict | None]:
-        reply = Reply[Verdict | None](timeout)
+        reply: Reply[Verdict | None] = Reply(timeout)
         try:
-            self.buckets.wait(key, cost, reply)
-            self._context.backend.background.start(self._ask())
+            try:
+                # Handing the request to the background would cost more than the commit.
+                if request := self.buckets.wait(key, cost, reply):
+                    yield from self._send(request, timeout)
+            except BaseException:
+                reply.set(None)  # before the turn ends, so that the request is repeated without this hit
+                raise
+            finally:
+                self.buckets.end_turn(reply)
             outcome: Verdict | None = yield reply
             return outcome
         finally:
@@ -169,76 +173,90 @@ class Refills:
     def _cut_off_error(self, cause: QuorateError) -> NoQuorum:
         return NoQuorum(f"the limiter {self.name} holds no tokens for this key, and cannot ask the cluster: {cause}")
 
-    # In the background
+    # Requests
 
     def _set_alarm(self, seconds: float, number: int) -> None:
-        buckets = self.buckets
+        background = self._context.backend.background
 
-        def ring() -> None:
-            if buckets.take_alarm(number):
-                self._context.backend.background.start(self._ask())
+        def ring() -> Flow[None]:
+            if self.buckets.take_alarm(number):
+                yield from self._ask(self._timeout)
 
         with contextlib.suppress(QuorateError):  # the client is closed
-            self._context.backend.background.at(time.monotonic() + seconds, ring)
+            if seconds:
+                background.at(time.monotonic() + seconds, lambda: background.start(ring()))
+            else:
+                background.start(ring())
 
-    def _ask(self) -> Flow[None]:
-        """Send requests while any is due, unless another flow does."""
-        if self._is_asking:
-            return
-        self._is_asking = True
-        parts: list[Part] = []
+    def _ask(self, timeout: float) -> Flow[None]:
+        """Send requests while any is due, unless another caller has the turn."""
+        asker = object()
         try:
-            while parts := self.buckets.next_request():
-                try:
-                    yield from self._take(parts)
-                except QuorateError as error:
-                    yield from self._recover(parts, error)
-            self.buckets.keep_alarm()
+            while request := self.buckets.next_request(asker):
+                yield from self._send(request, timeout)
         except BaseException:
-            self._outage = None
-            self._fail(parts, Rejected("the client is closed"), repeats=False)
+            if self._context.backend.background.ends:
+                self._fail(Rejected("the client is closed"), repeats=False)
             raise
         finally:
-            self._is_asking = False
-            while self._when_idle:
-                self._when_idle.pop().set(None)
+            self.buckets.end_turn(asker)
 
-    def _take(self, parts: list[Part]) -> Flow[None]:
-        figures = self.figures
-        encoded = [commands.from_bucket(*part.arguments) for part in parts]
-        take = commands.take(self._key, figures.burst, int(figures.rate * 1e6), math.ceil(figures.per * 1e6), encoded)
-        result = checked((yield from self._context.backend.write(take, self._timeout)))
-        if not result.body:
-            raise Indeterminate("the first answer was lost, and was too long to be kept")
-        if not self._is_following:
-            self._is_following = True
-            self._context.backend.background.start(self._follow_resets(result.revision))
-        for reply, outcome in self.buckets.answered(parts, result.body):
+    def _send(self, request: list[Any], timeout: float) -> Flow[None]:
+        """Send a request, and pass its result or its error to those who wait."""
+        backend, figures = self._context.backend, self.figures
+        parts = [commands.from_bucket(*arguments) for arguments in request]
+        take = commands.take(self._key, figures.burst, int(figures.rate * 1e6), math.ceil(figures.per * 1e6), parts)
+        try:
+            result = checked((yield from backend.write(take, timeout)))
+            if not result.body:
+                raise Indeterminate("the first answer was lost, and was too long to be kept")
+            if not self._is_following:
+                self._is_following = True
+                backend.background.start(self._follow_resets(result.revision))
+        except QuorateError as error:
+            self._handle(error)
+            return
+        for reply, outcome in self.buckets.answered(result.body):
             if isinstance(outcome, int):
                 reply.fail(error_of(Result(Status.LIMIT, ResultFlag(0), result.revision, outcome)))
             else:
                 reply.set(outcome)
 
-    def _fail(self, parts: list[Part], error: QuorateError, *, repeats: bool) -> None:
-        for reply in self.buckets.failed(parts, repeats):
+    def _fail(self, error: QuorateError, *, repeats: bool) -> None:
+        for reply in self.buckets.failed(repeats):
             reply.fail(error)
 
-    def _recover(self, parts: list[Part], error: QuorateError) -> Flow[None]:
-        """Pass the error of a request to its callers. In an outage, wait for its end."""
-        if not _is_outage(error):
-            self._fail(parts, error, repeats=False)
-            return
-        self._outage = error
-        self._fail(parts, error if isinstance(error, NodeFailed) else RequestTimeout(str(error)), repeats=True)
-        _log.warning("the limiter %s cannot ask the cluster, and spends only what it holds: %s", self.name, error)
-        while self._outage is not None:
-            yield Pause(RETRY_SECONDS)
+    def _handle(self, error: QuorateError) -> None:
+        """Pass the error of a request to its callers. In an outage, let no further hits wait."""
+        if _is_outage(error):
+            self._set_outage(error)
             try:
-                yield from self._context.backend.barrier(POLL_SECONDS)
-            except QuorateError as again:
-                if _is_outage(again):
-                    continue
-            self._outage = None
+                self._context.backend.background.start(self._outlast_outage(error))
+            except QuorateError:  # the client is closed, or belongs to the parent process
+                self._set_outage(None)
+            else:
+                self._fail(error if isinstance(error, NodeFailed) else RequestTimeout(str(error)), repeats=True)
+                return
+        self._fail(error, repeats=False)
+
+    def _set_outage(self, error: QuorateError | None) -> None:
+        self._outage, self.buckets.is_paused = error, error is not None
+
+    # In the background
+
+    def _outlast_outage(self, error: QuorateError) -> Flow[None]:
+        _log.warning("the limiter %s cannot ask the cluster, and spends only what it holds: %s", self.name, error)
+        try:
+            while _is_outage(error):
+                yield Pause(RETRY_SECONDS)
+                try:
+                    yield from self._context.backend.barrier(POLL_SECONDS)
+                    break
+                except QuorateError as again:
+                    error = again
+        finally:
+            self._set_outage(None)
+        yield from self._ask(self._timeout)
 
     def _follow_resets(self, revision: int) -> Flow[None]:
         """Forget the refusals of keys that are reset after a revision, until the limiter is idle."""
