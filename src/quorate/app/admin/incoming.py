@@ -11,13 +11,14 @@ from typing import Final
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.common.batches import guarded_rows_max, in_batches
+from quorate.app.common.batches import in_batches
 from quorate.app.placement.table import HAS_INCOMING
 from quorate.app.state.store import Row
 from quorate.app.tasks.intake.enqueuing import store_with_client
 from quorate.app.tasks.intake.listing import open_row_reader
 from quorate.app.tasks.intake.rows import INCOMING
 from quorate.client.keys import prefix_end
+from quorate.recipes.claims import guarded_rows_max
 
 __all__ = ["delete_incoming", "dump_incoming", "is_incoming", "restore_incoming"]
 
