@@ -7,7 +7,7 @@
     connections     how many may be open, and for how long without a request
     actions, run_actions, bulk      all that the console can change
     confirmations   runs each action at most once
-    cluster, apps, queues, runs, coordination      what the pages show
+    cluster, apps, queues, runs, coordination, objects, partitions      what the pages show
     filters         which runs a list shows, or an action changes
     display         numbers, times and charts
     timeline        the steps of a run along an axis of time

@@ -14,6 +14,7 @@ from quorate.aio import Client
 from quorate.app.admin.state import Document
 from quorate.client.keys import name_of, prefix_end, range_of
 from quorate.console.objects import describe_object
+from quorate.console.partitions import read_partitions
 from quorate.console.query import Query
 from quorate.errors import AccessDenied, Rejected, Unsupported
 from quorate.recipes import group_view
@@ -50,6 +51,9 @@ def inside(client: Client, query: Query) -> Client:
 async def read_coordination(client: Client, query: Query) -> Document:
     """Return the sections of the page. Each has ``rows`` and ``next``, or the reason why it cannot be shown."""
     client, prefix = inside(client, query), query.get("prefix", "").encode()
+    if "partitions" in query:
+        name, first = query.binary("partitions"), query.integer("first") if "first" in query else 0
+        return {"partitions": await _section(read_partitions(client, name, first))}
     readers: dict[str, Callable[[Client, bytes, bytes], Awaitable[Document]]] = {
         "permits": _permits, "recipes": _recipes, "services": _services,
         "keys": functools.partial(_keys, whole=query.get("whole")),
@@ -118,6 +122,8 @@ async def _recipes(client: Client, prefix: bytes, start: bytes) -> Document:
             figures = {"waiting": items - claimed, "in progress": claimed, "idle consumers": consumers}
         elif kind == b"group":
             figures = {"members": await client.count(prefix=home + group_view.PREFIX)}
+        elif kind == b"partitions":
+            figures = {"count": figures.get("parties")}
         elif kind == b"replicated":
             figures = await describe_object(client, home)
         elif kind == b"counter":
