@@ -421,3 +421,13 @@ def test_thread_that_waits_for_its_stop_does_not_poll(threads: quorate.Client, m
     ((is_stopping, count),) = counts
     assert not is_stopping
     assert count < 12
+
+
+def test_full_store_lets_a_restarted_process_claim_its_partitions() -> None:
+    with quorate.local() as client, Consumers(client, 12) as consumers:
+        with consumers.join("a"):
+            consumers.settle("a")
+        client.put("ballast", bytes(4096))
+        client.set_limits(store_bytes=1024, keys=1)
+        consumers.join("a"), consumers.join("b")
+        consumers.settle("a", "b")
