@@ -18,6 +18,7 @@ import itertools
 import math
 import random
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -371,19 +372,25 @@ class World:
         return bool(seat.wait_for_restart) and self.rig.store.reader.session(seat.session) is None
 
 
-def simulate(seed: int, steps: int = 1500, drift: float = DRIFT) -> Counter[str]:
-    """Run one seed, and return the situations that have come up. Raises LawBroken."""
+@contextlib.contextmanager
+def simulated_world(seed: int, drift: float = DRIFT) -> Iterator[World]:
     with seeded(seed), FlowRig() as rig:
         world = World(rig, seed, drift)
         try:
-            world.storm(steps)
-            world.calm_down()
-            world.change_members(4)
-            world.judge_other_count()
+            yield world
         except LawBroken:
             if not rig.errors:  # a law that was broken inside a flow came first
                 raise
         finally:
             for member in world.members:
                 member.closed.set(None)  # or the end of the interpreter would wait for it
+
+
+def simulate(seed: int, steps: int = 1500, drift: float = DRIFT) -> Counter[str]:
+    """Run one seed, and return the situations that have come up. Raises LawBroken."""
+    with simulated_world(seed, drift) as world:
+        world.storm(steps)
+        world.calm_down()
+        world.change_members(4)
+        world.judge_other_count()
     return world.seen

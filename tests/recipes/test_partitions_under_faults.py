@@ -17,7 +17,7 @@ from quorate.recipes.partitioning import incarnation, table, tenure
 from quorate.recipes.partitioning.plan import Plan, Seat, Seating, next_plan
 from quorate.ring.slot_plan import even_owners
 from quorate.store import commands
-from recipes.partition_world import LawBroken, simulate
+from recipes.partition_world import LEASE, LawBroken, simulate, simulated_world
 
 
 @pytest.fixture(autouse=True)
@@ -121,3 +121,14 @@ def test_second_join_takes_the_partitions_that_are_still_on_their_way() -> None:
     stored = Plan({"a": seats["a"], "b": seats["b"]}, tuple("aaabbb"))
     plan = next_plan(stored, Seating(seats, {}, frozenset()), dict(enumerate("aaaabb")))
     assert plan.owners == tuple("aaccbb")
+
+
+def test_member_that_is_cut_off_does_not_route_to_itself_after_its_lease() -> None:
+    with simulated_world(0) as world:
+        world.is_calm = True
+        process = world.start("a", 0.0)
+        world.wait(1.0)
+        assert all(process.table.routes)
+        process.client.cut()
+        world.wait(LEASE)
+        assert not any(process.table.routes)
