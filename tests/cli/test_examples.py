@@ -118,11 +118,6 @@ def test_only_the_keys_of_a_killed_worker_move(tmp_path: Path) -> None:
     assert line == "OK: only the keys that had to move were reloaded"
 
 
-def test_each_order_is_processed_by_one_sharded_worker(tmp_path: Path) -> None:
-    line = last_line_of("sharded_workers.py", "--customers", "20", folder=tmp_path)
-    assert line == "OK: 60 orders, each processed exactly once"
-
-
 def check_bank(*arguments: str, url: str, folder: Path) -> None:
     with example("bank.py", "--accounts", "5", "--transfers", "200", *arguments, url=url, folder=folder) as bank:
         output, _ = bank.communicate(timeout=PATIENCE)

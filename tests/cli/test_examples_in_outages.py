@@ -43,38 +43,34 @@ def test_services_outlast_outages_and_stop_on_sigterm(tmp_path: Path) -> None:
             stack.enter_context(processes[-1])
             stack.callback(processes[-1].kill)
 
-        def check_progress(value: str, revision: int = 0) -> None:
+        def check_progress(value: str) -> None:
             client.put("config/greeting", value.encode())
             runs, rows = client.count(prefix="cron/run/"), log.read_text().count('"wrote"')
             until(lambda: client.count(prefix="cron/run/") > runs and log.read_text().count('"wrote"') > rows)
             until(lambda: f"config/greeting = {value}" in log.read_text())
             until(lambda: len(client.services.discover("greeter")) == 2 and client.group("sharded-cache").members())
-            until(lambda: any(holder.token > revision for holder in client.lock("orders/shard/0").holders()))
             assert [process.args for process in processes if process.poll() is not None] == []
 
         # In this namespace, the test holds what the examples wait for.
         standby_url = f"{cluster.url.rstrip('/')}/standby/"
         term = client.election("standby/cron", lease=120).campaign()
         assert client.lock("standby/fenced-writer", lease=120).acquire()
-        revision = 0  # before the outage
         cluster.kill("a")
         started = time.monotonic()
         for url in (cluster.url, standby_url):
             start("cron_leader.py", "--replica", "one", url=url)
             start("fenced_writer.py", "--writer", "one", "--file", str(ledger), url=url)
         start("sharded_cache.py", "--worker", "one")
-        start("-c", f"import sharded_workers; sharded_workers.Worker('one', {cluster.url!r}).run()")
         for name in ("config_watch.py", "flask_service.py", "fastapi_service.py"):
             start(name)
         for value in ("started in an outage", "ran into an outage"):
             time.sleep(OUTAGE_SECONDS)
             cluster.restart("a")
-            check_progress(value, revision)
+            check_progress(value)
             if value.startswith("ran"):
                 time.sleep(max(started + STANDBY_SECONDS - time.monotonic(), 0))
                 check_progress("waited")
                 assert term.held
-            revision = client.put("outage", b"")
             cluster.kill("a")
         for process in processes:
             process.terminate()

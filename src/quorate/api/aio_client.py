@@ -896,8 +896,8 @@ class Client:
     async def close(self) -> None:
         """Close the client and its sessions. A second call does nothing.
 
-        It first closes its candidates, and waits for releases in the background, at most for the client's timeout.
-        While a candidate's callback still runs, as when that is the caller, the client stays open until it returns.
+        It first closes its candidates and partitions, and waits for releases in the background, at most for the
+        client's timeout. While a callback of theirs still runs, as when that is the caller, the client stays open.
         """
         if self._owns:
             closing = close_candidates(self._core.backend, self._close_in_background)
