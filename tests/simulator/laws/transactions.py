@@ -59,5 +59,6 @@ def _check_commit(judge, attempt):
 def find_leftover_step_rows(judge):
     """Return a violation for each row that is still in quorate_marks, the table that proves the commits of steps."""
     database = judge.stage.app_database
-    marks = [] if database is None else database.rows("SELECT workflow, run, entry FROM quorate_marks")
+    query = "SELECT workflow, run, entry FROM quorate_marks WHERE workflow <> ''"  # all but the database's id
+    marks = [] if database is None else database.rows(query)
     return [Violation("nothing stays", "no mark stays", f"{name}/{id.decode()} has {key}") for name, id, key in marks]

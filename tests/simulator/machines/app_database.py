@@ -172,11 +172,13 @@ class Transaction(SqlConnection):
         await self._reach_server()
         if text.startswith("DELETE FROM quorate_outbox") and self._world.now < self._database.deletions_refused_until:
             raise self._failure("the rows cannot be deleted")
-        inserts_mark = text.startswith("INSERT INTO quorate_marks") and "DO NOTHING" in text
+        inserts_mark = text.startswith("INSERT INTO quorate_marks") and "DO NOTHING" in text and "'id'" not in text
         for sql_by_dialect in (rows._IN_LIST, marks._IS_STEP_IN_LIST):
             text = text.replace(sql_by_dialect["postgresql"], sql_by_dialect["sqlite"])
         if text.startswith(("SAVEPOINT", "RELEASE")) or "pg_roles" in text:
             text = "SELECT 1 WHERE 0"
+        elif "pg_postmaster_start_time" in text:
+            text = "SELECT 'the only place'"
         elif text.startswith(_INSERT):
             text = text.replace("(", "(number, ", 1).replace("VALUES (", "VALUES (?, ")
             parameters = self._database.next_outbox_number(self), *parameters
