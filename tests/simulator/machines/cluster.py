@@ -16,7 +16,6 @@ from quorate.api.core import Core
 from quorate.client.backend import Events, Rows
 from quorate.client.flow import Pause
 from quorate.client.native import GOODBYE_SECONDS
-from quorate.client.outcomes import checked
 from quorate.errors import ConnectionLost, NoQuorum, NotHappened, QuorateError, SessionLost
 from quorate.store import Store, commands
 from quorate.store.views import EventKind, Limit, SessionEnd
@@ -448,8 +447,8 @@ class Runner:
     def is_turn_over(self, rows):
         return False  # every simulated read waits, so other tasks have had their turn
 
-    async def write(self, backend, command, timeout):
-        return checked(await self.run(backend.write(command, timeout))).revision
+    async def write(self, core, operation, fence, client_session, timeout):
+        return await self.run(core.write(operation, timeout, fence, client_session))
 
     def close(self):
         pass
