@@ -61,7 +61,7 @@ def keys_of(keys, prefix, /):
     return raw
 
 
-def ttl_ms_of(ttl, owned, /):
+def ttl_ms_of(ttl, owned):
     """Check a time to live, and round it up, so that no key expires early."""
     if isinstance(ttl, bool) or not isinstance(ttl, (int, float)) or not 0 < ttl <= TTL_MAX_SECONDS:
         raise InvalidArgument(
