@@ -37,7 +37,7 @@ from quorate.values import models
 
 __all__ = [
     "NO_DEFAULT", "SCALARS", "Field", "ambiguities", "cached_by_annotation", "class_of", "fields_of", "is_record",
-    "item_kinds", "members", "name_of", "parts", "sends_other_keys",
+    "item_kinds", "members", "name_of", "parts", "sends_other_keys", "set_field", "unwrap",
 ]  # fmt: skip
 
 
@@ -62,6 +62,8 @@ class Field(NamedTuple):
     factory: Callable[..., Any] | None = None
     is_settable: bool = True
     """False if decoding might not set the field: a private attrs field, or a dataclass field with ``init=False``."""
+    written: Any = None
+    """The annotation together with what ``Annotated`` or ``pydantic.Field()`` adds to it."""
 
 
 def class_of(annotation: Any) -> Any:
@@ -97,17 +99,24 @@ def members(annotation: Any) -> list[Any]:
     """Return the member types of a union, or ``[annotation]`` for any other type. Unwraps ``Annotated`` and aliases."""
     if type(annotation) is type:
         return [annotation]
+    if alternatives := unwrap(annotation):
+        return [member for alternative in alternatives for member in members(alternative)]
+    return [types.NoneType if annotation is None else annotation]
+
+
+def unwrap(annotation: Any) -> tuple[Any, ...]:
+    """Take one step of :func:`members`. The result is empty if the annotation does not stand for other types."""
     origin = class_of(annotation)
     if origin is Union or origin is types.UnionType:
-        return [member for argument in get_args(annotation) for member in members(argument)]
+        return get_args(annotation)
     if get_args(annotation) and (origin is Annotated or getattr(origin, "_name", None) in _WRAPPERS):
-        return members(get_args(annotation)[0])
+        return get_args(annotation)[:1]
     if isinstance(annotation, NewType):
-        return members(annotation.__supertype__)
+        return (annotation.__supertype__,)
     # Compare the class's name, because typing_extensions has its own TypeAliasType.
     if type(origin).__name__ == "TypeAliasType":
-        return members(_substitute(origin.__value__, origin.__type_params__, get_args(annotation)))
-    return [types.NoneType if annotation is None else annotation]
+        return (_substitute(origin.__value__, origin.__type_params__, get_args(annotation)),)
+    return ()
 
 
 def item_kinds(kinds: list[Any], position: int) -> list[Any]:
@@ -143,9 +152,16 @@ def fields_of(annotation: Any) -> tuple[Field, ...]:
     if cls is annotation:
         return _fields(cls)
     parameters, arguments = getattr(cls, "__parameters__", ()), get_args(annotation)
-    return tuple(
-        field._replace(annotation=_substitute(field.annotation, parameters, arguments)) for field in _fields(cls)
-    )
+    fill = functools.partial(_substitute, parameters=parameters, arguments=arguments)
+    return tuple(one._replace(annotation=fill(one.annotation), written=fill(one.written)) for one in _fields(cls))
+
+
+def set_field(record: Any, name: str, value: Any) -> None:
+    """Assign a field of a dataclass, a struct, an attrs class or a model, even if it is frozen. Runs no validator."""
+    if isinstance(record, msgspec.Struct):
+        msgspec.structs.force_setattr(record, name, value)
+    else:
+        object.__setattr__(record, name, value)
 
 
 @functools.lru_cache(maxsize=4096)
@@ -153,10 +169,18 @@ def _fields(cls: Any) -> tuple[Field, ...]:
     if models.is_model(cls):
         return tuple(_pydantic_field(name, info.annotation, info) for name, info in cls.model_fields.items())
     hints: dict[str, Any] = {}
+    written: dict[str, Any] = {}
     # An annotation that cannot be resolved is ignored here. It is reported when a value is decoded.
     with contextlib.suppress(NameError, TypeError):
         hints = {name: hint for name, hint in get_type_hints(cls).items() if class_of(hint) is not ClassVar}
-    return tuple(field._replace(annotation=hints.get(field.name, Any)) for field in _fields_typed_as_any(cls, hints))
+        written = get_type_hints(cls, include_extras=True)
+    for name, field in getattr(cls, "__dataclass_fields__", {}).items():
+        if name in written and models.is_field_info(field.default):
+            written[name] = Annotated[written[name], field.default]
+    return tuple(
+        field._replace(annotation=hints.get(field.name, Any), written=written.get(field.name, Any))
+        for field in _fields_typed_as_any(cls, hints)
+    )
 
 
 def _pydantic_field(name: str, annotation: Any, info: Any) -> Field:
@@ -167,7 +191,7 @@ def _pydantic_field(name: str, annotation: Any, info: Any) -> Field:
 def _fields_typed_as_any(cls: Any, hints: dict[str, Any]) -> Iterator[Field]:
     if dataclasses.is_dataclass(cls):
         for field in dataclasses.fields(cls):
-            if hasattr(field.default, "default_factory") and hasattr(field.default, "is_required"):
+            if models.is_field_info(field.default):
                 yield _pydantic_field(field.name, Any, field.default)
                 continue
             default = NO_DEFAULT if field.default is dataclasses.MISSING else field.default

@@ -6,11 +6,13 @@ dataclass is converted, ``Any`` arrives as plain data, and a validator may norma
 
 from __future__ import annotations
 
+import contextlib
 import types
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, Literal, TypeVar, get_args
 
+from quorate.values import models
 from quorate.values.annotations import (
     SCALARS,
     Field,
@@ -27,12 +29,15 @@ __all__ = [
     "SCALARS",
     "contents",
     "find_changes",
+    "find_lost_subclasses",
+    "find_rewrites",
     "has_defaultdict",
     "has_moved_keys",
     "has_untyped_parts",
     "is_equal",
     "item_kinds",
     "may_change",
+    "may_rewrite",
 ]
 
 _COLLECTIONS: Final = (list, tuple, deque, set, frozenset)
@@ -52,6 +57,19 @@ def may_change(annotation: Any) -> bool:
         if any(cls in classes for cls in (Counter, OrderedDict, defaultdict)):
             return True
         if any(not field.is_settable for kind in kinds for field in fields_of(kind)):
+            return True
+    return False
+
+
+@cached_by_annotation
+def may_rewrite(annotation: Any) -> bool:
+    """Return whether encoding or decoding a type runs code of the program, such as a validator or ``__post_init__``."""
+    for cls in (class_of(kind) for kinds, _ in parts(annotation) for kind in kinds):
+        if models.is_pydantic(cls) or models.is_pydantic_dataclass(cls):
+            with contextlib.suppress(Exception):  # a class without a schema is reported elsewhere
+                if models.runs_own_code(cls):
+                    return True
+        elif is_record(cls) and (hasattr(cls, "__post_init__") or hasattr(cls, "__attrs_post_init__")):
             return True
     return False
 
@@ -114,6 +132,46 @@ def find_changes(value: Any, copy: Any, annotation: Any) -> Iterator[str]:
             yield f"two items of a {type(column.lefts[0]).__name__} would be read back as one: {_UNION_ADVICE}"
         elif kind is Kind.VALUE:
             yield from _lost_fields(column)
+
+
+def find_lost_subclasses(value: Any, copy: Any, annotation: Any) -> Iterator[str]:
+    """Describe each object whose copy has a base class that lacks some of its fields."""
+    for _, _, column, _ in differences("", value, copy, annotation=annotation):
+        cls, base = type(column.lefts[0]), type(column.rights[0])
+        if is_record(base) and issubclass(cls, base):
+            kept = {field.name for field in fields_of(base)}.union(getattr(column.rights[0], "model_extra", 0) or ())
+            if lost := [field.name for field in fields_of(cls) if field.name not in kept]:
+                yield (
+                    f"{cls.__name__} would arrive as {base.__name__}, without {', '.join(lost)}: annotate it as "
+                    f"{cls.__name__} or as a union, or convert it to {base.__name__}"
+                )
+
+
+def find_rewrites(value: Any, copy: Any, copy_of_copy: Any) -> Iterator[str]:
+    """Describe each field whose data the program's own code destroys while it is encoded or decoded.
+
+    A validator may change a value once, as when it strips a text. But a value is decoded many times on its way.
+    """
+    for kind, _, column, _ in differences("", copy, copy_of_copy):
+        if kind is Kind.VALUE:
+            yield (
+                f"{_name_field(column)} would change each time that it is decoded, as when a validator or "
+                "__post_init__ hashes it: make that code accept its own output unchanged, or move it into a method"
+            )
+    for kind, _, column, keeps_data in differences("", value, copy):
+        is_changed = kind is Kind.VALUE and not keeps_data and type(column.lefts[0]) is type(column.rights[0])
+        if is_changed and any(models.has_serializer(type(one.rights[0]), field.name) for one, field in column.owners):
+            yield (
+                f"a serializer would change {_name_field(column)}: give it when_used='json', or make its output "
+                "complete"
+            )
+
+
+def _name_field(column: Column) -> str:
+    if not column.owners:
+        return "the value"
+    records, field = column.owners[-1]
+    return f"the field {field.name} of {type(records.lefts[0]).__name__}"
 
 
 def _has_lost_class(column: Column) -> bool:

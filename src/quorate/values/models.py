@@ -26,8 +26,9 @@ from quorate.engine.slot import Turn
 from quorate.errors import ConfigError
 
 __all__ = [
-    "InvalidModel", "Omit", "dump", "dump_bare", "exclusions", "has_two_dumps", "is_bare_secret", "is_excluded",
-    "is_generated", "is_model", "is_pydantic", "is_secret", "opaque_parts", "validate",
+    "InvalidModel", "Omit", "dataclass_validator_of", "dump", "dump_bare", "exclusions", "has_serializer",
+    "has_two_dumps", "is_bare_secret", "is_constraint", "is_excluded", "is_field_info", "is_generated", "is_model",
+    "is_pydantic", "is_pydantic_dataclass", "is_secret", "opaque_parts", "runs_own_code", "validate", "validator_of",
 ]  # fmt: skip
 
 VALIDATION_ERRORS_MAX: Final = 1000
@@ -41,6 +42,8 @@ _IMMUTABLE: Final = (date, time, timedelta, Decimal, UUID, Enum)
 _ENCODABLE: Final = (*_IMMUTABLE, bytearray)
 
 _EXCLUSIONS: Final = frozenset({"serialization_exclude", "serialization_exclude_if"})
+_LIBRARIES: Final = ("pydantic", "ipaddress", "pathlib")
+"""The modules of the functions with which pydantic validates its own types."""
 _build_lock: Final = Turn()
 
 Omit: TypeAlias = Callable[[Any, str], bool]
@@ -65,6 +68,27 @@ def is_secret(cls: Any) -> bool:
 def is_bare_secret(cls: Any) -> bool:
     """Return whether a class is ``Secret`` without a type argument, which has no schema."""
     return bool(cls.__name__ == "Secret" and cls.__module__ == "pydantic.types")
+
+
+def is_pydantic_dataclass(cls: Any) -> bool:
+    """Return whether a class is decorated with ``pydantic.dataclasses.dataclass``. msgspec takes it for a plain one."""
+    return inspect.isclass(cls) and hasattr(cls, "__pydantic_validator__") and dataclasses.is_dataclass(cls)
+
+
+def is_field_info(value: Any) -> bool:
+    """Return whether a value is the result of ``pydantic.Field()``."""
+    return hasattr(value, "default_factory") and hasattr(value, "is_required")
+
+
+def is_constraint(metadata: Any) -> bool:
+    """Return whether pydantic validates a value by this argument of ``Annotated``."""
+    if is_field_info(metadata):
+        return any(map(is_constraint, metadata.metadata))
+    if type(metadata).__module__ in ("pydantic.functional_serializers", "pydantic.json_schema"):
+        return False
+    is_annotated_type = any(base.__module__ == "annotated_types" for base in type(metadata).__mro__)
+    is_of_pydantic = type(metadata).__module__.startswith("pydantic.") and not inspect.isclass(metadata)
+    return is_annotated_type or is_of_pydantic or hasattr(metadata, "__get_pydantic_core_schema__")
 
 
 _is_model_class: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=1024)(is_model)
@@ -220,7 +244,7 @@ def _complete(value: Any, dumped: Any, omit: Omit | None) -> Any:
     if hasattr(dumped, "get_secret_value"):
         secret = dumped.get_secret_value()
         return _complete(None, secret, omit) if omit is not None else _dump_any(secret)
-    if isinstance(dumped, _ENCODABLE):
+    if isinstance(dumped, _ENCODABLE) or hasattr(dumped, "__quorate_hidden__"):
         return dumped
     if isinstance(dumped, PurePath) and not is_pydantic(dumped.__class__):  # pydantic has no schema for a subclass
         return str(dumped)
@@ -371,6 +395,8 @@ class InvalidModel(ValueError):
 
     position: tuple[int | str, ...] = ()
     """The path to the first invalid field. Empty if there are more than ``VALIDATION_ERRORS_MAX`` errors."""
+    problem: str = "too many parts are invalid"
+    """What is wrong with that field."""
 
 
 def validate(annotation: Any, data: Any, *, by_alias: bool = False) -> Any:
@@ -378,10 +404,34 @@ def validate(annotation: Any, data: Any, *, by_alias: bool = False) -> Any:
 
     Strict models are validated in lax mode, because plain data has no UUID, tuple or enum.
     """
+    return _validate(lambda: _adapter(annotation).validate_python(data, strict=False, by_name=True, by_alias=by_alias))
+
+
+def validator_of(annotation: Any) -> Callable[[Any], Any]:
+    """Return a function that applies the constraints of an ``Annotated`` type to a decoded value. Raises TypeError.
+
+    That function raises as :func:`validate` does.
+    """
+    try:
+        import pydantic
+    except ImportError:
+        raise TypeError(f"{annotation} needs pydantic: install it, or write the limits with msgspec.Meta") from None
+    # Only a wrapper can have a configuration if the type itself is a class with fields.
+    adapter = pydantic.TypeAdapter(tuple[annotation], config={"arbitrary_types_allowed": True})  # type: ignore[valid-type]
+    return lambda value: _validate(lambda: adapter.validator.validate_python((value,)), skipped=1)[0]
+
+
+def dataclass_validator_of(annotation: Any) -> Callable[[Any], Any]:
+    """Return a function that validates a decoded pydantic dataclass. That function raises as :func:`validate` does."""
+    names = [field.name for field in dataclasses.fields(get_origin(annotation) or annotation) if field.init]
+    return lambda record: validate(annotation, {name: getattr(record, name) for name in names})
+
+
+def _validate(run: Callable[[], Any], skipped: int = 0) -> Any:
     from pydantic import ValidationError
 
     try:
-        return _adapter(annotation).validate_python(data, strict=False, by_name=True, by_alias=by_alias)
+        return run()
     except ValidationError as error:
         if error.error_count() > VALIDATION_ERRORS_MAX:
             invalid = InvalidModel(f"{error.title}: {error.error_count():,} parts are invalid or missing")
@@ -389,11 +439,47 @@ def validate(annotation: Any, data: Any, *, by_alias: bool = False) -> Any:
             problems = [(problem["loc"], problem["msg"]) for problem in error.errors()[:5]]
             texts = [f"{'.'.join(map(str, (error.title, *position)))}: {text}" for position, text in problems]
             invalid = InvalidModel("; ".join(texts))
-            invalid.position = problems[0][0]
+            invalid.position, invalid.problem = problems[0][0][skipped:], problems[0][1]
     except Exception as error:  # pydantic lets most exceptions of a validator through
         raise ValueError(f"a validator raised {type(error).__name__}: {error}") from error
     # Raise outside of the handler, because pydantic's error shows the data, and would remain as the context.
     raise invalid from None
+
+
+def runs_own_code(cls: Any) -> bool:
+    """Return whether a class of pydantic, or a part of it, has a validator, a serializer or a hook of the program."""
+    if is_bare_secret(cls):
+        return False
+    return not getattr(cls, "__pydantic_complete__", True) or _has_own_code(_adapter(cls).core_schema)
+
+
+def _has_own_code(node: Any) -> bool:
+    if type(node) in (list, tuple):
+        return any(map(_has_own_code, node))
+    if type(node) is not dict:
+        return False
+    if not isinstance(node.get("type"), str):  # it maps the names of fields to their schemas
+        return _has_own_code(list(node.values()))
+    if node.get("post_init") or node.get("custom_init"):
+        return True
+    function = getattr(node.get("function"), "func", node.get("function"))
+    if callable(function) and not str(getattr(function, "__module__", "")).startswith(_LIBRARIES):
+        return True
+    return _has_own_code([part for name, part in node.items() if name not in ("default", "metadata")])
+
+
+def has_serializer(cls: Any, name: str) -> bool:
+    """Return whether a serializer of the program encodes a field of a model."""
+    if not is_model(cls):
+        return False
+    decorators, field = cls.__pydantic_decorators__, cls.__pydantic_fields__[name]
+    names = {name for serializer in decorators.field_serializers.values() for name in serializer.info.fields}
+    if decorators.model_serializers or not names.isdisjoint((name, "*")):
+        return True
+    pending = [field.annotation, *field.metadata]
+    for part in pending:
+        pending += get_args(part)
+    return any(type(part).__name__ in ("PlainSerializer", "WrapSerializer") for part in pending)
 
 
 def opaque_parts(annotation: Any) -> Iterator[str]:

@@ -79,7 +79,7 @@ async def test_plain_write_is_durable_when_it_returns_and_is_not_repeated(rig):
 
 
 @rigged
-async def test_read_that_writes_is_warned_about_once(rig, caplog, recwarn):
+async def test_read_that_writes_is_refused(rig):
     @rig.app.sharded(slots=1)
     class Cart(Counter):
         @q.read
@@ -87,8 +87,9 @@ async def test_read_that_writes_is_warned_about_once(rig, caplog, recwarn):
             return await self.add(1)
 
     await rig.start()
-    assert [await Cart.at(key).sneak() for key in "aab"] == [1, 2, 1]
-    assert sum("sneak" in text for text in [*caplog.messages, *(str(warning.message) for warning in recwarn)]) == 1
+    with pytest.raises(CallFailed, match=r"sneak\(\) is a @read, so it may not write"):
+        await Cart.at("a").sneak()
+    assert await Cart.at("a").add(1) == 1
 
 
 @rigged

@@ -84,7 +84,7 @@ class Teller(q.Component[str]):
             case "broadcast":
                 await app.broadcast("news", 1)
             case "nested_read":
-                await Teller.at("other").look("write")
+                await Teller.at("other").look("call")
             case "nested_stream":
                 await anext(Teller.at("other").serve("call"))
             case "nested_thread":

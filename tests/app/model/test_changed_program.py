@@ -26,9 +26,10 @@ def version(class_name, stored=int, **options):
             return value
 
         @q.call
-        async def rewrite_item(self) -> None:
+        async def rewrite_item(self) -> stored:
             items = self.state.map("items", stored)
-            await items.put("a", await items.get("a"))
+            await items.put("a", value := await items.get("a"))
+            return value
 
     return app, app.sharded(slots=1, **options)(type(class_name, (Base,), {}))
 
@@ -60,7 +61,7 @@ def test_name_is_checked(kind):
 @pytest.mark.parametrize("method", ["rewrite", "rewrite_item"])
 @pytest.mark.parametrize("base", [msgspec.Struct, pydantic.BaseModel])
 @in_event_loop
-async def test_write_that_drops_stored_fields_warns_once(base, method, caplog):
+async def test_old_worker_keeps_the_fields_that_it_does_not_know(base, method):
     class Old(base):
         cents: int
 
@@ -70,16 +71,11 @@ async def test_write_that_drops_stored_fields_warns_once(base, method, caplog):
     (old, old_cart), (new, new_cart) = version("Cart", dict[str, Old]), version("Cart", dict[str, New])
     async with quorate.aio.local() as client:
         async with new.run(client):
-            for key in "ab":
-                await new_cart.at(key).put({"book": New(cents=1, coupon="x"), "pen": New(cents=2)})
-        async with new.run(client):
-            await getattr(new_cart.at("a"), method)()
-            await new_cart.at("a").put({"book": New(cents=1, coupon="x")})
-        assert "drops" not in caplog.text
+            await new_cart.at("a").put(cart := {"book": New(cents=1, coupon="x"), "pen": New(cents=2)})
         async with old.run(client):
-            for key in "ab":
-                await getattr(old_cart.at(key), method)()
-    assert caplog.text.count("does not have: coupon.") == 1
+            await getattr(old_cart.at("a"), method)()
+        async with new.run(client):
+            assert await getattr(new_cart.at("a"), method)() == cart
 
 
 @rigged

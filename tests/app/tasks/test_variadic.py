@@ -115,13 +115,11 @@ async def test_unpacked_typed_dict_is_checked_and_restored():
         assert await draw.execute(day=DAY) == 2030
 
 
-def test_stored_input_survives_a_new_parameter_and_other_tasks_keep_their_form():
+def test_stored_input_survives_a_new_parameter():
     old = q.App("old").task(lambda path, **options: None, name="resize")
     new = q.App("new").task(lambda path, width=800, **options: (path, width, options), name="resize")
     stored = msgspec.msgpack.encode(old.input("a.png", mode="fit"))
     assert new._call_function(stored, (), {}) == ("a.png", 800, {"mode": "fit"})
-    plain = q.App("plain").task(lambda path, width=800: None, name="resize")
-    assert msgspec.msgpack.encode(plain.input("a.png")) == msgspec.msgpack.encode(["a.png", 800])
 
 
 def test_unclear_signatures_are_refused():

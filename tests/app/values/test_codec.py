@@ -151,7 +151,7 @@ def test_value_arrives_whole(annotation, value):
     codec = Codec()
     codec.register(Fraction, str, Fraction)
     codec.check(annotation)
-    assert codec.encode(value) == Checks(codec).encode_state(value)[0]
+    assert codec.encode(value) == Checks(codec).encode_state(value, annotation)[0]
     copy = codec.decode(codec.encode(value), annotation)
     assert copy == value
     assert codec.digest(copy) == codec.digest(value)

@@ -211,12 +211,7 @@ class Badge:
     pin: Annotated[str, Field(exclude=True)]
 
 
-@dataclasses.dataclass
-class GuestBadge(Badge):
-    host: str = VISIBLE
-
-
-def test_message_hides_an_excluded_field_of_a_signal_and_of_a_subclass():
+def test_message_hides_an_excluded_field_of_a_signal_and_of_an_input():
     app = q.App("doors")
 
     @app.workflow
@@ -227,7 +222,7 @@ def test_message_hides_an_excluded_field_of_a_signal_and_of_a_subclass():
 
     methods, shown = Visit.__quorate__.methods, {"name": VISIBLE, "pin": MASK}
     signal = methods["signal"].encode_message((Visit.arrived, Badge(VISIBLE, WORD)), {})
-    start = methods["start"].encode_message((GuestBadge(VISIBLE, WORD),), {})
+    start = methods["start"].encode_message((Badge(VISIBLE, WORD),), {})
     assert [show(signal)[1], show(start)[0]] == [shown, shown]
     assert to_json(signal)[1]["pin"] == to_json(start)[0]["pin"] == WORD
 

@@ -219,13 +219,6 @@ def test_sender_without_a_signature_is_served_as_before():
     assert method(int).receive_arguments(msgspec.msgpack.encode([3, "JPY"]), b"") == (3,)
 
 
-def test_message_with_a_subclass_does_not_wait_for_a_version_that_takes_its_fields(caplog):
-    sender = method(Order)
-    data = sender.encode_message((create_model("Rush", __base__=Order, days=int)(cents=1, days=2),), {})
-    assert "drops value.days" in caplog.text
-    assert method(create_model("Order", cents=int, note=(str, ""))).receive_arguments(data, sender.signature)
-
-
 class Early(BaseModel):
     lines: list[NewLine]
 
@@ -288,9 +281,8 @@ def test_factory_with_an_effect_is_not_called_for_the_signature():
 
 def test_field_that_both_versions_drop_is_no_difference_between_them():
     newer = create_model("Order", __base__=Order, note=(str, ""))
-    row = create_model("Row", __base__=newer, id=int)(cents=1, id=5)
-    assert transfer([row], list[newer], list[Order]) == [Order(cents=1)]
-    assert transfer({"cents": 1, "id": 5}, newer, Order) == Order(cents=1)
+    data = msgspec.msgpack.encode([[{"cents": 1, "id": 5}]])  # as a message that was stored before its sender checked
+    assert method(list[Order]).receive_arguments(data, method(list[newer]).signature) == ([Order(cents=1)],)
 
     class Open(Order, extra="allow"): ...
 

@@ -186,12 +186,13 @@ def test_value_that_its_own_class_computes_or_sorts_again_is_accepted():
     in_component(scenario)
 
 
-def test_value_of_another_type_than_was_read_warns_and_the_later_error_names_the_cause(caplog):
+def test_value_that_does_not_fit_the_type_as_which_it_was_read_is_refused():
     async def scenario(state):
         await state.put(await state.get(int, default=100))
-        assert not caplog.text.count("put() stores")
+        with pytest.raises(InvalidArgument, match="it was read as int, and a float cannot be read that way"):
+            await state.put(100 * 1.19)
+        assert await state.get(int | float, default=0) == 100
         await state.put(100 * 1.19)
-        assert "put() stores a value of type float in Thing, which was read as int" in caplog.text
         with pytest.raises(InvalidArgument, match=r"got `float`; put\(\) has stored a value of another type"):
             await state.get(int, default=0)
         assert await state.get(float, default=0) == 100 * 1.19

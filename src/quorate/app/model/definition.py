@@ -24,7 +24,10 @@ from quorate.app.model.introspection import read_signature
 from quorate.app.model.members import members_of
 from quorate.app.model.methods import Method, get_method_options
 from quorate.app.values.codec import custom_classes, with_base_classes
+from quorate.app.values.nodes import needs_concealing
+from quorate.app.values.notes import HIDDEN_CLASSES, note_types, without_class
 from quorate.errors import ConfigError, InvalidArgument, Unsupported
+from quorate.values.constraints import Violation, constraints_of
 
 __all__ = ["Declarer", "Definition", "StateMode", "describe"]
 
@@ -134,6 +137,7 @@ class Definition(BaseDefinition):
             raise ConfigError(f"{self.name} has one activation and no key: derive it from Component[None]")
         if declaration.kind == "sharded" and self.key_type is type(None):
             raise ConfigError(f"{self.name} is sharded by its key: derive it from Component[str] or another key type")
+        self._constrain_key: Final = constraints_of(self.key_type)
         self._text_slots = declaration.slots if self.key_type is str else None
         self.indexes: Final = indexes_of(cls)
         if self.indexes and (declaration.kind != "sharded" or state != "store"):
@@ -217,6 +221,9 @@ class Definition(BaseDefinition):
 
     def encode_key(self, key: Any) -> bytes:
         """Return the bytes of a key. Raises InvalidArgument if the key does not have the declared type."""
+        key = without_class(key) if type(key) in HIDDEN_CLASSES else key
+        if self._constrain_key is not None:
+            self._check_key(key)
         if self.key_type is str and type(key) is str:
             try:
                 data = key.encode()
@@ -240,6 +247,14 @@ class Definition(BaseDefinition):
             raise InvalidArgument(f"{self.name}.at(): a key of {len(data)} bytes is too long: at most {KEY_BYTES_MAX}")
         return data
 
+    def _check_key(self, key: Any) -> None:
+        assert self._constrain_key is not None, "the key type has constraints"
+        try:
+            if self._constrain_key(key) is not key:
+                raise Violation("a validator would change it, so normalize it first")
+        except Violation as error:
+            raise InvalidArgument(f"{self.name}.at({key!r}): the key is invalid: {error}") from None
+
     def _key_as_json(self, key: Any) -> bytes:
         try:
             return msgspec.json.encode(msgspec.convert(key, self.key_type))
@@ -261,13 +276,16 @@ class Definition(BaseDefinition):
         """Return a stored value as a type. Raises ``msgspec.DecodeError``, and whatever ``upgrade()`` raises."""
         cls, codec = self.cls, self.extensions.codec
         if schema == cls.schema:
-            return codec.decode(data, type)
+            return codec.decoder_for(type).decode(data)
         if schema > cls.schema:
             raise Unsupported(
                 f"a value of {self.name} has schema {schema}, and this process knows {cls.schema}: run the later "
                 "version of the program"
             )
-        return codec.convert(cls.upgrade(schema, codec.decode(data)), type)
+        if needs_concealing(type):  # the flags of secrets have to get through upgrade()
+            upgraded = cls.upgrade(schema, codec.decode(data))
+            return codec.decode(note_types(codec.encode(upgraded), upgraded, type), type)
+        return codec.convert(cls.upgrade(schema, msgspec.msgpack.decode(data)), type)
 
     def runtime(self) -> Runtime:
         """Return the app as the current code sees it. Raises ConfigError if it does not run in this process."""

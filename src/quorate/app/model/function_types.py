@@ -10,13 +10,15 @@ import inspect
 import logging
 from collections.abc import Callable, Sequence
 from types import GenericAlias, SimpleNamespace
-from typing import Any, Final, ParamSpecArgs, ParamSpecKwargs, final, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Final, ParamSpecArgs, ParamSpecKwargs, final, get_args, get_origin, get_type_hints
 
 from quorate.app.model.introspection import read_annotations
 from quorate.app.values.codec import Codec
 from quorate.app.values.defaults import admit_default, refused_defaults
 from quorate.errors import ConfigError
+from quorate.values import models
 from quorate.values.annotations import NO_DEFAULT, Field, ambiguities
+from quorate.values.constraints import constraints_of
 
 __all__ = ["FunctionTypes"]
 
@@ -54,8 +56,11 @@ class FunctionTypes:
             self.parameters = [admit_default(parameter, codec) for parameter in written]
             self.adapted: Final = tuple(codec.adapt(parameter.annotation) for parameter in self.parameters)
             """The type of each parameter, as msgspec decodes it."""
-            self.arguments_decoder: Final = codec.tuple_decoder(self.adapted)
-            self.result_decoder: Final = codec.decoder(self.result)
+            self.decode_arguments: Final = codec.decoder(GenericAlias(tuple, self.adapted))
+            self.decode_result: Final = codec.decoder(self.result)
+            self.arguments_type: Final = GenericAlias(tuple, tuple(one.annotation for one in self.parameters))
+            self.constrain: Final = constraints_of(self.arguments_type)
+            """Enforces the constraints that decoding the arguments ignores, if there are any."""
         except (AttributeError, NameError, TypeError) as error:
             if isinstance(error, TypeError) and (problems := self.find_problems()):
                 raise ConfigError("; ".join(problems)) from None
@@ -145,6 +150,9 @@ def _unusable(shown: str, error: Exception) -> ConfigError:
 
 def _to_field(parameter: inspect.Parameter, position: int, hint: Any) -> Field:
     name = parameter.name
+    if models.is_field_info(info := parameter.default):  # as in `cents: int = Field(gt=0)`
+        default = NO_DEFAULT if info.is_required() else info.get_default(call_default_factory=True)
+        return Field(name, position, Annotated[hint, *info.metadata] if info.metadata else hint, default)
     if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
         return Field(name, position, hint, NO_DEFAULT if parameter.default is parameter.empty else parameter.default)
     if getattr(get_origin(hint), "_name", None) == "Unpack":  # of typing, or of typing_extensions
@@ -161,7 +169,9 @@ def _type_hints(function: Callable[..., Any], names: list[str]) -> dict[str, Any
     written = read_annotations(function)
     chosen = {name: hint for name, hint in written.items() if name in names}
     if len(chosen) == len(written):
-        return get_type_hints(function)
+        return get_type_hints(function, include_extras=True)
     inner = inspect.unwrap(function)
     type_parameters = {parameter.__name__: parameter for parameter in getattr(inner, "__type_params__", ())}
-    return get_type_hints(SimpleNamespace(__annotations__=chosen), inner.__globals__, type_parameters or None)
+    return get_type_hints(
+        SimpleNamespace(__annotations__=chosen), inner.__globals__, type_parameters or None, include_extras=True
+    )

@@ -34,16 +34,18 @@ from quorate.app.model.function_types import FunctionTypes
 from quorate.app.model.functions import call_function
 from quorate.app.model.introspection import read_signature
 from quorate.app.model.retry import Retry
-from quorate.app.values.checks import Checks
+from quorate.app.values import flags
+from quorate.app.values.checks import Checks, Strictness
 from quorate.app.values.codec import Codec
-from quorate.app.values.flags import copy_flags
 from quorate.app.values.generated import generated_paths, mark_generated
-from quorate.app.values.hidden import conceal, conceal_error, create_marking_function, needs_concealing
-from quorate.app.values.signatures import dropped_arguments, signature_of
+from quorate.app.values.hidden import conceal, conceal_error, needs_concealing
+from quorate.app.values.names import UnknownArgument, align, holds_arguments
+from quorate.app.values.signatures import dropped_arguments, places_of, signature_of
 from quorate.app.values.tuples import ignoring_removed_fields, without_removed_fields
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Unsupported
 from quorate.values import models
 from quorate.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, parts
+from quorate.values.constraints import Constrain, Violation
 from quorate.values.fidelity import is_equal
 
 __all__ = [
@@ -246,6 +248,18 @@ def _restoring_defaults(function: Callable[..., Any], types: FunctionTypes) -> C
     return run
 
 
+def _constraining(decode: Callable[[Any], Any], constrain: Constrain | None) -> Callable[[Any], Any]:
+    """Return a function that decodes like ``decode``, and then enforces constraints. It raises DecodeError."""
+
+    def decode_valid(data: Any) -> Any:
+        try:
+            return constrain(decode(data))  # type: ignore[misc]
+        except Violation as error:
+            raise msgspec.ValidationError(str(error)) from None
+
+    return decode if constrain is None else decode_valid
+
+
 class _GeneratedFields(msgspec.Struct):
     """The paths of the fields that default factories have filled. It is sent after the arguments that start a run."""
 
@@ -261,14 +275,14 @@ class Method(BaseMethod):
     """A marked method, as both the caller and the worker use it.
 
     Callers send the first ``sent`` parameters, or all of them. The others receive resources. Pass ``types`` if
-    they have been resolved already.
+    they have been resolved already. ``strictness`` applies to the arguments.
     """
 
     retry: Retry | None
 
     def __init__(
         self, component: str, name: str, function: Callable[..., Any], codec: Codec, *, sent: int | None = None,
-        types: FunctionTypes | None = None,
+        types: FunctionTypes | None = None, strictness: Strictness = "whole",
     ) -> None:  # fmt: skip
         options = get_method_options(function)
         assert options is not None, "only marked functions are methods"
@@ -294,17 +308,22 @@ class Method(BaseMethod):
         self._defaults = {one.name: one.default for one in self.parameters if one.default is not NO_DEFAULT}
         result = self.result_type = types.result
         hints, checks = [parameter.annotation for parameter in self.parameters], Checks(codec)
-        self._arguments_type: Final = tuple[tuple(hints)]  # type: ignore[misc]
-        self._decode_exact = types.arguments_decoder.decode
+        self._checks: Final = checks
+        self._strictness: Final = strictness
+        self._arguments_type: Final = types.arguments_type
+        constrain = None if strictness == "old" else types.constrain
+        self._decode_exact = _constraining(types.decode_arguments, constrain)
         try:
             fields: list[Any] = list(map(self._field, self.parameters, types.adapted, strict=False))
-            arguments = msgspec.defstruct(f"{component}_{name}", fields, array_like=True, kw_only=True)
-            self._arguments: Final = codec.decoder(arguments)
-            self._decode_result = ignoring_removed_fields(types.result_decoder.decode, result)
+            decode = codec.decoder(msgspec.defstruct(f"{component}_{name}", fields, array_like=True, kw_only=True))
+            self._decode_any_number: Final = _constraining(
+                lambda data: msgspec.structs.astuple(decode(data)), constrain
+            )
+            self._decode_result = ignoring_removed_fields(codec.decoder_for(result).decode, result)
             # The input of a task is a second level around its arguments.
             wrappers = 2 if getattr(function, _STARTS_RUN_ATTRIBUTE, None) == "task" else 1
-            self._encode_arguments = checks.encoder(self._arguments_type, types.arguments_decoder, wrappers)
-            self.encode_result = checks.encoder(result, types.result_decoder)
+            self._encode_arguments = checks.encoder(self._arguments_type, types.decode_arguments, strictness, wrappers)
+            self.encode_result = checks.encoder(result, types.decode_result, "part")
         except (NameError, TypeError) as error:
             raise types.unusable(error) from error
         classes = [class_of(kind) for annotation in hints for kinds, _ in parts(annotation) for kind in kinds]
@@ -321,12 +340,21 @@ class Method(BaseMethod):
             has_records=self._has_records,
             has_factories=has_factories,
         )
-        self._encode_without_paths: Final = self._encode_arguments
         if self._sends_generated_paths:
-            self._encode_arguments = lambda arguments: self._append_generated_paths(
-                self._encode_without_paths(arguments), arguments
-            )
+            encode = self._encode_arguments
+            self._encode_arguments = lambda arguments: self._append_generated_paths(encode(arguments), arguments)
+        self._type_of_arguments: Callable[..., Any] | None = None
         self._has_warned = False
+
+    @functools.cached_property
+    def with_old_rules(self) -> Method:
+        """A variant of this method for the runs of earlier formats, which may have passed what is refused now."""
+        name = self.path.removeprefix(f"{self.component}.")
+        method = Method(self.component, name, self.declared_function, self.codec, types=self._types, strictness="old")
+        method.uses_thread, method.encode_result = self.uses_thread, self.encode_result
+        if self._type_of_arguments is not None:
+            method.mark_arguments(self._type_of_arguments)
+        return method
 
     def with_concealed_results(self) -> Method:
         """Return a variant of this method that masks secrets and drops excluded fields in results, for display."""
@@ -337,9 +365,24 @@ class Method(BaseMethod):
         return method
 
     def mark_arguments(self, type_of: Callable[..., Any]) -> None:
-        """Flag secrets and excluded fields in encoded arguments, using ``type_of(*arguments)`` as their type."""
-        encode, mark_encoded = self._encode_arguments, Checks(self.codec).mark_encoded
-        self._encode_arguments = lambda arguments: mark_encoded(encode(arguments), type_of(*arguments))
+        """Check and flag the arguments with ``type_of(*arguments)`` as their type, instead of their annotations."""
+        self._type_of_arguments = type_of
+        encode_untyped, encoders = self._encode_arguments, dict[int, Callable[[Any], bytes]]()
+
+        def encode(arguments: tuple[Any, ...]) -> bytes:
+            annotation = type_of(*arguments)
+            if any(type(argument) is msgspec.Raw for argument in arguments):
+                return self._checks.mark_encoded(encode_untyped(arguments), annotation)
+            if id(annotation) not in encoders:  # the declaration keeps the annotation alive
+                decode = self.codec.decoder(annotation)
+                encoders[id(annotation)] = self._checks.encoder(annotation, decode, self._strictness, 1)
+            return encoders[id(annotation)](arguments)
+
+        self._encode_arguments = encode
+
+    def require_whole_results(self) -> None:
+        """Refuse a result with fields that its annotation lacks, instead of hiding them."""
+        self.encode_result = self._checks.encoder(self.result_type, self._types.decode_result, "whole")
 
     def check_types(self) -> None:
         """See :meth:`FunctionTypes.check`."""
@@ -352,6 +395,8 @@ class Method(BaseMethod):
         return parameter.name, type, msgspec.field(default_factory=lambda: default)
 
     def _cannot_encode(self, error: Exception) -> InvalidArgument:
+        if isinstance(error, Violation):
+            return InvalidArgument(f"{self.shown}: {self._name_parameter(str(error))}")
         return InvalidArgument(f"{self.shown}: an argument cannot be encoded: {error}")
 
     def _too_long(self, size: int) -> LimitExceeded:
@@ -359,21 +404,6 @@ class Method(BaseMethod):
             f"{self.shown}: arguments of {size} bytes are too long: at most {ARGUMENTS_BYTES_MAX} bytes fit; "
             "store the data elsewhere and pass a reference to it"
         )
-
-    def _without_dropped(self, data: bytes, decoded: tuple[Any, ...], arguments: tuple[Any, ...]) -> bytes:
-        """Return the arguments of a message without the fields that only a subclass has.
-
-        The message would otherwise wait forever for a version that takes them.
-        """
-        if not is_equal(decoded, arguments):
-            plain = self._encode_without_paths(arguments) if self._sends_generated_paths else data
-            if dropped := dropped_arguments(self._names, decoded, plain):
-                self._warn_of_dropped(dropped)
-                # Decoding has turned any secret in a field of type Any into an ordinary value, so flag it again.
-                data = copy_flags(self.encode(decoded), plain)
-                marker = create_marking_function(self._arguments_type)
-                return self._append_generated_paths(data if marker is None else marker(data, decoded), decoded)
-        return data
 
     def _append_generated_paths(self, data: bytes, arguments: tuple[Any, ...]) -> bytes:
         paths = generated_paths(arguments) if self._sends_generated_paths else None
@@ -386,25 +416,28 @@ class Method(BaseMethod):
 
     def encode_broadcast(self, value: Any) -> bytes:
         """Encode a value for this subscription. Raises one of ENCODING_ERRORS."""
-        return self._encode_arguments((value,))
+        return self._encode_broadcast((value,))
+
+    @functools.cached_property
+    def _encode_broadcast(self) -> Callable[[Any], bytes]:
+        """Each subscription selects the fields that it needs."""
+        return self._checks.encoder(self._arguments_type, self._types.decode_arguments, "part", 1)
 
     def check_broadcast(self, data: msgspec.Raw) -> None:
         """Raise InvalidArgument if this subscription cannot read a value, and warn if it reads only a part."""
         arguments = self.decode_arguments(data)
-        if self._has_records and not self._has_warned and self.encode(arguments) != bytes(data):
-            self._warn_of_dropped(dropped_arguments(self._names, arguments, bytes(data)))
-
-    def _warn_of_dropped(self, dropped: list[str]) -> None:
-        if dropped and not self._has_warned:
+        may_drop = self._has_records and not self._has_warned and self.encode(arguments) != bytes(data)
+        if may_drop and (dropped := dropped_arguments(self._names, arguments, bytes(data))):
             self._has_warned = True
             _log.warning("%s drops %s: annotate it with a class that has them", self.shown, ", ".join(dropped[:10]))
 
     def decode_stored(self, data: bytes) -> tuple[Any, ...] | None:
         """Decode arguments for a comparison. Returns None if there are none, or today's types cannot read them."""
+        method = self.with_old_rules if self._types.constrain else self
         with contextlib.suppress(InvalidArgument):
-            return self.decode_arguments(data) if data else None
+            return method.decode_arguments(data) if data else None
         with contextlib.suppress(InvalidArgument, msgspec.DecodeError):
-            return self.decode_arguments(without_removed_fields(data, self._arguments_type))
+            return method.decode_arguments(without_removed_fields(data, self._arguments_type))
         return None
 
     def unwrap(self, method: Method, data: bytes) -> tuple[Method, bytes]:
@@ -441,7 +474,8 @@ class Method(BaseMethod):
         if unsent := self._types.unsent_defaults:
             pairs = zip(self._names, values, strict=True)
             values = tuple(None if name in unsent and is_equal(value, unsent[name]) else value for name, value in pairs)
-        self.decode_arguments(self.encode_arguments(values, {}))
+        decoded = self.decode_arguments(self.encode_arguments(values, {}))
+        values = decoded if self._types.constrain else values
         return dict(zip(self._names, values, strict=True))
 
     def restore_defaults(self, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -452,15 +486,29 @@ class Method(BaseMethod):
 
     def receive_arguments(self, data: bytes, signature: bytes) -> tuple[Any, ...]:
         """Decode the arguments of a call or a message. Raises Unsupported if this version would drop a part of them."""
-        arguments = self.decode_arguments(data)
         if signature in (self.signature, b""):  # a stored message may have none
-            return arguments
-        if dropped := dropped_arguments(self._names, arguments, data, signature):
+            return self.decode_arguments(data)
+        places = places_of(signature, self.signature)
+        try:
+            arguments = self.decode_arguments(data if places is None else self._reorder(data, places))
+        except InvalidArgument as error:
+            if not isinstance(error.__cause__, UnknownArgument):
+                raise
+            dropped = [f"input.{error.__cause__.name}"]
+        else:
+            dropped = dropped_arguments(self._names, arguments, data, signature, places)
+        if dropped:
             raise Unsupported(
                 f"this worker's version of {self.shown} would drop {', '.join(dropped[:10])}: run the caller's "
                 "version of the program on all workers, or pass only the default until then"
             )
         return arguments
+
+    def _reorder(self, data: bytes, places: list[int | None]) -> bytes:
+        """Return the arguments of another version in the order of this version's parameters."""
+        items: dict[int | None, Any] = dict(zip(places, _split(data), strict=False))
+        named = {name: items[place] for place, name in enumerate(self._names) if place in items}
+        return self.encode(self._bind((), named))
 
     def decode_arguments(self, data: msgspec.Raw | bytes) -> tuple[Any, ...]:
         """Decode arguments into the annotated types. Raises InvalidArgument with the name of the wrong one."""
@@ -470,7 +518,12 @@ class Method(BaseMethod):
         except msgspec.DecodeError:
             pass  # the caller has another version of the method, or an argument is wrong
         try:
-            arguments = msgspec.structs.astuple(self._arguments.decode(data))
+            if self._starts_run and holds_arguments(cls := self.parameters[0].annotation):
+                input, *others = flags.items_of(bytes(data))
+                data = flags.build_array([align(input, cls), *others])
+            arguments = self._decode_any_number(data)
+        except UnknownArgument as error:
+            raise InvalidArgument(f"{self.shown}: {error}") from error
         except msgspec.DecodeError as error:
             conceal_error(error, data)
             raise InvalidArgument(f"{self.shown}: {self._name_parameter(str(error))}") from None

@@ -74,7 +74,7 @@ class State(ABC):
     """The ``self.state`` of a component: one value, and any number of maps.
 
     In an idempotent call, all writes are stored together when the method returns. Elsewhere each write is durable when
-    it returns. A write raises Moved if this worker does not own the key any more.
+    it returns. A write raises Moved if this worker does not own the key any more, and ConfigError in a ``@read``.
     """
 
     __slots__ = ()
@@ -86,15 +86,18 @@ class State(ABC):
         * ``type``: the type as which the value is decoded.
         * ``default``: the result if no value is stored.
 
-        Raises InvalidArgument if the stored value does not fit the type, and Unsupported if it has a later schema.
+        Raises InvalidArgument if the stored value does not fit the type, or if one of its fields seems to have been
+        renamed. Raises Unsupported if it has a later schema.
         """
 
     @abstractmethod
     async def put(self, value: Any) -> None:
         """Replace the stored value by ``value``.
 
-        Raises InvalidArgument if the value's own class could not read it back as it is. Logs a warning if it does not
-        fit the type that :meth:`get` last asked for.
+        Stored fields that the type of :meth:`get` lacks are kept.
+
+        Raises InvalidArgument if the value could not be read back as it is, by its own class or by a type that
+        :meth:`get` has asked for. Raises Unsupported if such a field cannot be kept.
         """
 
     @abstractmethod

@@ -36,10 +36,10 @@ class View(Protocol):
     key: KeyState
     definition: Definition
     attempted_writes: int
-    read_item: tuple[tuple[str, str], bytes] | None
+    has_unknown_items: bool
 
     def encode(self, value: Any, expected: Any) -> tuple[bytes, str]: ...
-    def warn_of_dropped_fields(self, stored: bytes, type: Any, new: bytes) -> None: ...
+    def keep_unknown(self, stored: bytes, data: bytes, type: Any, advice: str) -> bytes: ...
     async def prepare_read(self) -> None: ...
     def transaction(self) -> Changes | None: ...
     def sees_pending(self) -> bool: ...
@@ -70,8 +70,12 @@ class StoredMap[T](StateMap[T]):
         return b"%b/%d/%b" % (self._quoted, self._generation(head), encoded)
 
     def _decode(self, key: str, data: bytes) -> T:
+        codec = self._view.definition.extensions.codec
+        _, decode, unknown = codec.decoder_for(self._type)
         try:
-            value: T = self._view.definition.extensions.codec.decode(data, self._type)
+            value: T = decode(data)
+            if unknown is not None and unknown.refuse_renamed(data, value, codec.convert):
+                self._view.has_unknown_items = True
         except msgspec.DecodeError as error:
             conceal_error(error, data)
             raise InvalidArgument(
@@ -81,15 +85,16 @@ class StoredMap[T](StateMap[T]):
         return value
 
     async def get(self, key: str, *, default: T | None = None) -> Any:
+        data = await self._load(key)
+        return default if data is None else self._decode(key, data)
+
+    async def _load(self, key: str) -> bytes | None:
         view = self._view
         await view.prepare_read()
         name, changes = self._entry_name(view.head(), key), view.transaction()
         entry = None if changes is None else changes.entries.get(("item", name))
         entry = entry or await view.key.get("item", name, pending=view.sees_pending())
-        if entry is None or entry.value is None:
-            return default
-        view.read_item = (self._name, key), entry.value
-        return self._decode(key, entry.value)
+        return None if entry is None else entry.value
 
     async def put(self, key: str, value: T) -> None:
         self._view.attempted_writes += 1
@@ -100,8 +105,8 @@ class StoredMap[T](StateMap[T]):
                 f"the item {key!r} does not fit the map {self._name!r} of {view.key.shown}, which holds "
                 f"{name_of(self._type)}: {misfit}. Convert the value, or pass its type to state.map()"
             )
-        if view.read_item is not None and view.read_item[0] == (self._name, key):
-            view.warn_of_dropped_fields(view.read_item[1], self._type, data)
+        if view.has_unknown_items and (stored := await self._load(key)) is not None:
+            data = view.keep_unknown(stored, data, self._type, "delete the item before you put it")
         await self._write(key, data)
 
     async def delete(self, key: str) -> None:

@@ -33,8 +33,10 @@ from quorate.app.state.maps import StoredMap
 from quorate.app.state.results import find_result, make_room, result_entry, spill
 from quorate.app.state.store import Entry
 from quorate.app.values.hidden import conceal_error
+from quorate.app.values.nodes import classes_in, is_open
+from quorate.app.values.unknown import Renamed
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, Overloaded, QuorateError, Rejected, Unsupported
-from quorate.values.annotations import name_of
+from quorate.values.annotations import is_record, name_of
 
 __all__ = ["StateView"]
 
@@ -66,50 +68,87 @@ class StateView(BaseStateView, State):
 
     def _convert(self, schema: int, data: msgspec.Raw, type: Any) -> Any:
         """Return a value of another schema."""
-        cls, codec = self.definition.cls, self.definition.extensions.codec
+        cls = self.definition.cls
         if schema > cls.schema:
             raise Unsupported(
                 f"the state of {self.key.shown} has schema {schema}, and this worker knows {cls.schema}: run the "
                 "later version of the program on all workers"
             )
         try:
-            return codec.convert(cls.upgrade(schema, codec.decode(data)), type)
+            return self.definition.decode_state(schema, data, type)
         except msgspec.DecodeError as error:
             raise self._misfit(schema, type, error, data) from None
 
     def _misfit(self, schema: int, type: Any, error: msgspec.DecodeError, data: msgspec.Raw) -> InvalidArgument:
         conceal_error(error, data)
         advice = (
-            f"upgrade() must convert values of schema {schema} into that type"
+            "after a rename, raise `schema` and move the value in upgrade(). If the fields are unrelated, only raise "
+            "`schema`"
+            if isinstance(error, Renamed)
+            else f"upgrade() must convert values of schema {schema} into that type"
             if schema < self.definition.cls.schema
             else "put() has stored a value of another type: read it as that type, or correct it with `quorate app "
             "state set`. If the type has changed since, raise `schema` and convert old values in upgrade()"
         )
         return InvalidArgument(f"the stored state of {self.key.shown} does not fit {name_of(type)}: {error}; {advice}")
 
+    def _check_fields(self, data: msgspec.Raw, value: Any, type: Any) -> None:
+        """Raise Renamed if a field seems to be renamed. Have writes keep the fields that the type lacks."""
+        codec = self.definition.extensions.codec
+        unknown = codec.decoder_for(type).unknown
+        if self.definition.state == "store" and unknown and unknown.refuse_renamed(data, value, codec.convert):
+            self._read_as = self._read_as or (type,)
+
     async def put(self, value: Any) -> None:
         """See :class:`State`."""
         if (waiting := self._put(value)) is not None:
             await waiting
 
-    def _warn_of_misfit(self, value: Any, misfit: str) -> None:
-        """Warn instead of raising, because the program may mean to read the value as another type from now on."""
-        self.definition.warn_once(
-            f"put() stores a value of type {type(value).__name__} in {self.key.shown}, which was read as "
-            f"{name_of(self._expected)} and cannot be read that way again: {misfit}. Convert the value, unless "
-            "the program reads it as another type from now on",
-            about=f"type {name_of(self._expected)}",
-        )
+    def _encode_carefully(self, value: Any) -> bytes:
+        """Encode a value as one of the types that it was read as, and keep the stored fields that this type lacks.
 
-    def warn_of_dropped_fields(self, stored: msgspec.Raw | bytes, type: Any, new: bytes) -> None:
-        """Log if a write erases what another version of the program has stored."""
-        if fields := self.definition.extensions.codec.dropped_fields(stored, type, new):
-            name = getattr(type, "__name__", type)
-            self.definition.warn_once(
-                f"a write drops stored fields that {name} does not have: {', '.join(fields[:10])}. If another version "
-                "of the program needs them, stop this worker; raise `schema` whenever stored fields change",
-                about=f"fields of {name}",
+        Raises one of ENCODING_ERRORS, or Unsupported.
+        """
+        # A type such as dict[str, Any] accepts nearly every value, and knows nothing about its fields.
+        types = sorted(self._read_as or (self._expected,), key=lambda one: (one is not type(value), _is_untyped(one)))
+        errors: list[Exception] = []
+        for expected in types:
+            try:
+                data, misfit = self.definition.extensions.checks.encode_state(value, expected, False, "whole")
+            except ENCODING_ERRORS as error:
+                errors.append(error)
+                continue
+            if not misfit:
+                return self._with_unknown_fields(data, expected)
+            errors.append(
+                ValueError(
+                    f"it was read as {name_of(expected)}, and a {type(value).__name__} cannot be read that way: "
+                    f"{misfit}. Convert the value. To change the type of the state, raise `schema`, or read it as a "
+                    "union of both types"
+                )
             )
+        raise errors[0]
+
+    def _with_unknown_fields(self, data: bytes, type: Any) -> bytes:
+        changes = self.transaction()
+        if changes is not None and "value" in changes.fields:
+            schema, stored = changes.fields["schema"], changes.fields["value"]
+        else:
+            schema, stored = self.key.latest.schema, self.key.latest.value
+        if not stored or schema != self.definition.cls.schema:
+            return data
+        return self.keep_unknown(bytes(stored[0]), data, type, "raise `schema` if they were removed on purpose")
+
+    def keep_unknown(self, stored: bytes, data: bytes, type: Any, advice: str) -> bytes:
+        """Return ``data`` with the fields of ``stored`` that ``type`` lacks. Raises Unsupported."""
+        _, decode, unknown = self.definition.extensions.codec.decoder_for(type)
+        try:
+            return data if unknown is None else unknown.keep(stored, data, decode)
+        except ValueError as error:
+            raise Unsupported(
+                f"a write of {self.key.shown} would drop stored fields that {name_of(type)} lacks: {error}; run the "
+                f"version of the program that has them, or {advice}"
+            ) from None
 
     async def delete(self) -> None:
         """See :class:`State`."""
@@ -127,7 +166,7 @@ class StateView(BaseStateView, State):
         if has_rows:
             await self.prepare()
         changes = self.edit()
-        self.eraser, self.reminding, self._memory, self._read_as = (current.get(),), None, (), False
+        self.eraser, self.reminding, self._memory = (current.get(),), None, ()
         self._replace_instance()
         if has_rows:
             changes.erase(self.key.latest)
@@ -151,7 +190,7 @@ class StateView(BaseStateView, State):
     def encode(self, value: Any, expected: Any) -> tuple[bytes, str]:
         """Encode a value to be stored; see :meth:`Checks.encode_state`. Raises InvalidArgument."""
         try:
-            return self.definition.extensions.checks.encode_state(value, expected)
+            return self.definition.extensions.checks.encode_state(value, expected, False, "whole")
         except ENCODING_ERRORS as error:
             raise self._cannot_encode(error) from None
 
@@ -230,8 +269,10 @@ class StateView(BaseStateView, State):
         if self.eraser is not None and context is not self.eraser[0]:
             raise Rejected(f"{self.key.shown} has been erased, so this instance may not write any more")
         if context is not None and context.is_read:
-            self.definition.warn_once(
-                f"the @read {context.name}() has written, but reads overlap and may be repeated: make it a @call"
+            self.mark_stale()
+            raise ConfigError(
+                f"{self.key.shown}: {context.name}() is a @read, so it may not write, because reads overlap and may "
+                "be repeated: make it a @call(idempotent=True)"
             )
 
     async def save(self, changes: Changes) -> None:
@@ -317,6 +358,10 @@ class StateView(BaseStateView, State):
             await self.pending.wait()
         if self.refusal is not None:
             raise self.key.discarded()
+
+
+def _is_untyped(annotation: Any) -> bool:
+    return is_open(annotation) and not any(map(is_record, classes_in(annotation)))
 
 
 def _is_handling_message() -> bool:

@@ -44,6 +44,8 @@ from quorate.app.tasks.queue import TaskQueue
 from quorate.app.tasks.variadic import VariadicParameters, is_variadic
 from quorate.app.values.codec import Codec
 from quorate.app.values.hidden import needs_concealing
+from quorate.app.values.names import NamedArguments
+from quorate.app.values.notes import note_types
 from quorate.app.values.shapes import has_default
 from quorate.app.workflows.handle import WorkflowHandle, start_message, start_options
 from quorate.app.workflows.journal.records import WorkflowStatus, compute_step_id
@@ -137,7 +139,7 @@ class Task[**P, R]:
         self._input_type: Final = (
             variadic.define_input(fields)
             if variadic
-            else msgspec.defstruct(name, fields, array_like=True, kw_only=True)
+            else msgspec.defstruct(name, fields, bases=(NamedArguments,), kw_only=True)
         )
         self.workflow: Final = self._create_workflow(name, codec, step, has_connection)
         """The one-step workflow that implements this task."""
@@ -166,7 +168,8 @@ class Task[**P, R]:
         # `self`. So an old journal still matches after the function's signature has changed, as long as the stored
         # input can be decoded.
         async def run(self: Any, input: Any) -> Any:
-            self.input = codec.encode(input)  # kept encoded, so that each attempt decodes a fresh copy
+            # The input is kept encoded, so that each attempt decodes a fresh copy.
+            self.input = note_types(codec.encode(input), input, input_type)
             if task._has_open_result:
                 context: Any = current.get()
                 return await context.replay.encoded_step(self.__quorate_queued__.policy)

@@ -1,8 +1,4 @@
-"""The input of a task that takes ``*args`` or ``**kwargs``. This module does no I/O.
-
-Other tasks store their arguments by position. These store them by name, because a new parameter comes before ``*args``
-or ``**kwargs``, and would otherwise get the value that was stored for those.
-"""
+"""The input of a task that takes ``*args`` or ``**kwargs``. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -13,6 +9,7 @@ from typing import Any, Final, final
 import msgspec
 
 from quorate.app.model.resources import RESOURCE
+from quorate.app.values.names import NamedArguments
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = ["VariadicParameters", "is_variadic"]
@@ -56,7 +53,9 @@ class VariadicParameters:
                     f"{self._kwargs_name!r} has the key {min(taken)!r}, which is a parameter of {self._task}: remove it"
                 )
 
-        return msgspec.defstruct(self._task, fields, kw_only=True, namespace={"__post_init__": check})
+        return msgspec.defstruct(
+            self._task, fields, bases=(NamedArguments,), kw_only=True, namespace={"__post_init__": check}
+        )
 
     def pack(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by the names of their parameters. Raises InvalidArgument."""

@@ -18,14 +18,24 @@ from typing import Any, Final, NamedTuple, final, get_args, get_origin
 
 import msgspec
 
-from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.values.hidden import mark_dump
+from quorate.app.values.names import align, holds_arguments
+from quorate.app.values.nodes import PydanticStandIn
+from quorate.app.values.notes import (
+    HIDDEN_CLASSES,
+    encode_hidden,
+    has_unset_fields,
+    note_unset,
+    restoring,
+    without_class,
+)
+from quorate.app.values.unknown import UnknownFields, unknown_fields_of
 from quorate.errors import ConfigError
 from quorate.values import models
 from quorate.values.annotations import class_of, members
 from quorate.values.fidelity import SCALARS, find_changes, is_equal
 
-__all__ = ["Codec", "custom_classes", "with_base_classes"]
+__all__ = ["Codec", "Decoder", "custom_classes", "with_base_classes"]
 
 _DICT_SUBCLASSES: Final = (Counter, OrderedDict, defaultdict)
 _ENCODED_WITH_SUBCLASSES: Final = (list, tuple, dict, set, frozenset, uuid.UUID)
@@ -52,13 +62,13 @@ class _Converter(NamedTuple):
     decode: Callable[[Any], Any]
 
 
-class _PydanticStandIn(type):
-    """A placeholder class given to msgspec for an annotation that only pydantic can decode, like a union of models."""
+class Decoder(NamedTuple):
+    """Decodes the values of one type that were stored, or come from another version of the program."""
 
-    annotation: Any
-
-    def __instancecheck__(cls, instance: object) -> bool:
-        return True  # msgspec checks with isinstance() what the decoding hook returns
+    decode: Callable[[Any], Any]
+    """Raises DecodeError, also if a field seems to have been renamed."""
+    decode_unchecked: Callable[[Any], Any]
+    unknown: UnknownFields | None
 
 
 @final
@@ -81,7 +91,7 @@ class Codec:
 
         Otherwise a pydantic model that was modified in place could be encoded, and then fail to decode.
         """
-        self._cached_decoder = functools.lru_cache(maxsize=1024)(self.decoder)
+        self._cached_decoder = functools.lru_cache(maxsize=1024)(self._build_decoder)
         self._cached_check = functools.lru_cache(maxsize=1024)(self._check)
         self._cached_custom_classes = functools.lru_cache(maxsize=1024)(self._custom_classes)
 
@@ -114,7 +124,7 @@ class Codec:
         except TypeError:  # Annotated with unhashable metadata
             return False
         return all(
-            not isinstance(cls, _PydanticStandIn) and getattr(cls, "__pydantic_complete__", True) for cls in classes
+            not isinstance(cls, PydanticStandIn) and getattr(cls, "__pydantic_complete__", True) for cls in classes
         )
 
     def _custom_classes(self, annotation: Any) -> list[Any]:
@@ -124,13 +134,13 @@ class Codec:
         for cls in self._custom_classes(annotation):
             if self._converter(cls) is not None or cls in _DICT_SUBCLASSES or models.is_bare_secret(cls):
                 continue
-            if not (isinstance(cls, _PydanticStandIn) or models.is_pydantic(cls)):
+            if not (isinstance(cls, PydanticStandIn) or models.is_pydantic(cls)):
                 raise TypeError(
                     f"{cls.__name__} cannot be encoded without a codec, and none is declared so far: use a dataclass, "
                     f"a msgspec.Struct or a pydantic 2 model, or declare app.codec({cls.__name__}, encode=..., "
                     "decode=...) before the functions that use it"
                 )
-            for opaque in models.opaque_parts(cls.annotation if isinstance(cls, _PydanticStandIn) else cls):
+            for opaque in models.opaque_parts(cls.annotation if isinstance(cls, PydanticStandIn) else cls):
                 raise TypeError(
                     f"{cls.__name__} contains {opaque}, which pydantic cannot encode: annotate the field with "
                     "a PlainSerializer and a PlainValidator"
@@ -144,9 +154,13 @@ class Codec:
                 return self._converters[base]
         return None
 
+    def has_converter(self, cls: type) -> bool:
+        """Return whether ``app.codec()`` was called for a class, or for one of its bases."""
+        return self._converter(cls) is not None
+
     def is_custom(self, cls: type) -> bool:
         """Return whether a converter or pydantic encodes a class."""
-        return self._converter(cls) is not None or models.is_pydantic(cls)
+        return self.has_converter(cls) or models.is_pydantic(cls)
 
     def _check_converter_stability(self, value: Any, converter: _Converter) -> None:
         self._sample_counts[type(value)] += 1
@@ -164,9 +178,16 @@ class Codec:
         return cls.__qualname__
 
     def _to_plain_with_flags(self, value: Any) -> Any:
-        """msgspec's ``enc_hook``: like :meth:`_to_plain`, but also mark a model's secrets and excluded fields."""
+        """msgspec's ``enc_hook``: like :meth:`_to_plain`, but also flag a model's hidden parts and unset fields."""
+        if type(value) in HIDDEN_CLASSES:
+            return encode_hidden(value)
         plain = self._to_plain(value)
-        return mark_dump(value, plain, self.encode) if hasattr(value, "__get_pydantic_core_schema__") else plain
+        if not hasattr(value, "__get_pydantic_core_schema__"):
+            return plain
+        marked = mark_dump(value, plain, self.encode)
+        if not has_unset_fields(value, plain):
+            return marked
+        return msgspec.Raw(note_unset(self.encode(marked), value))
 
     def _to_plain(self, value: Any, omit: models.Omit | None = None) -> Any:
         """Convert a value that msgspec cannot encode to data that it can, such as dicts, lists and strings.
@@ -207,7 +228,7 @@ class Codec:
     def _to_valid_plain(self, value: Any) -> msgspec.Raw:
         """The hook of ``encode_validated``: encode a value, and raise an error if it cannot be read back."""
         data = self.encode(value)
-        if models.is_bare_secret(type(value)):
+        if models.is_bare_secret(type(value)) or type(value) in HIDDEN_CLASSES:
             return msgspec.Raw(data)
         decoded = self.from_plain(type(value), msgspec.msgpack.decode(data))
         if self._converter(type(value)) is None:
@@ -228,13 +249,13 @@ class Codec:
             unknown = [cls for cls in custom_classes(annotation) if cls in pydantic_types and not self._converter(cls)]
             if all(map(models.is_model, unknown)):
                 return annotation
-        return _PydanticStandIn(str(annotation), (), {"annotation": annotation})
+        return PydanticStandIn(str(annotation), (), {"annotation": annotation})
 
     def from_plain(self, annotation: Any, data: Any) -> Any:
         """msgspec's ``dec_hook``: build a value of a type that msgspec does not know. msgspec then checks its type."""
         cls = get_origin(annotation) or annotation
         with _as_value_error():
-            if isinstance(cls, _PydanticStandIn):
+            if isinstance(cls, PydanticStandIn):
                 return models.validate(cls.annotation, data)
             if (converter := self._converter(cls)) is not None:
                 return data if isinstance(data, cls) else converter.decode(data)
@@ -249,24 +270,33 @@ class Codec:
         items = self.decode(self.encode(data), dict[key, item])  # type: ignore[valid-type]
         return defaultdict(_default_factory_for(item), items) if cls is defaultdict else cls(items)
 
-    def decoder(self, type: Any) -> msgspec.msgpack.Decoder[Any]:
-        """Return a decoder for a type."""
-        return msgspec.msgpack.Decoder(self.adapt(type), dec_hook=self.from_plain)
-
-    def tuple_decoder(self, adapted: tuple[Any, ...]) -> msgspec.msgpack.Decoder[Any]:
-        """Return a decoder for a tuple whose item types are results of :meth:`adapt`."""
-        return msgspec.msgpack.Decoder(tuple[adapted], dec_hook=self.from_plain)  # type: ignore[valid-type]
+    def decoder(self, type: Any) -> Callable[[Any], Any]:
+        """Return the function that decodes the values of a type, without any check for another version."""
+        return restoring(msgspec.msgpack.Decoder(self.adapt(type), dec_hook=self.from_plain).decode, type)
 
     def decode(self, data: msgspec.Raw | bytes, type: Any = Any) -> Any:
         """Decode one value."""
-        return self.decoder_for(type).decode(data)
+        return self.decoder_for(type).decode_unchecked(data)
 
-    def decoder_for(self, type: Any) -> msgspec.msgpack.Decoder[Any]:
-        """Return a cached decoder for a type."""
+    def decoder_for(self, type: Any) -> Decoder:
+        """Return the cached decoder for a type."""
         try:
             return self._cached_decoder(type)
         except TypeError:  # Annotated with unhashable metadata
-            return self.decoder(type)
+            return self._build_decoder(type)
+
+    def _build_decoder(self, type: Any) -> Decoder:
+        decode, unknown = self.decoder(type), unknown_fields_of(type)
+        if holds_arguments(type):
+            decode = functools.partial(_decode_arguments, decode, type)
+        if unknown is None or not unknown.may_be_renamed:
+            return Decoder(decode, decode, unknown)
+
+        def decode_checked(data: Any) -> Any:
+            unknown.refuse_renamed(data, value := decode(data), self.convert)
+            return value
+
+        return Decoder(decode_checked, decode, unknown)
 
     def convert(self, value: Any, type: Any) -> Any:
         """Convert plain lists, dicts and numbers into a type."""
@@ -288,6 +318,8 @@ class Codec:
         """Sort a value's sets and dicts by encoded bytes. msgspec sorts with ``<``, which cannot order all values."""
         if type(value) in SCALARS:
             return value
+        if type(value) in HIDDEN_CLASSES:
+            return without_class(value)
         if isinstance(value, (list, tuple)):
             if lacks and (names := getattr(value, "_fields", None)):
                 value = [item for name, item in zip(names, value, strict=True) if not lacks(value, name)]
@@ -306,21 +338,14 @@ class Codec:
             return value if plain is value else self._canonical(plain, omit, lacks)
         return value
 
-    def dropped_fields(self, stored: msgspec.Raw | bytes, type: Any, new: msgspec.Raw | bytes) -> list[str]:
-        """Return the fields of ``stored`` that decoding as ``type`` drops, and that the new value ``new`` lacks."""
-        try:
-            reencoded = self.encode(self.decode(stored, type))
-        except (msgspec.DecodeError, *ENCODING_ERRORS):
-            return []
-        if reencoded == bytes(stored):
-            return []
-        # A dict with complex keys cannot be decoded without its type.
-        with contextlib.suppress(msgspec.DecodeError, TypeError):
-            old = self.decode(stored)
-            return sorted(
-                set(_missing_fields(old, self.decode(reencoded))) & set(_missing_fields(old, self.decode(new)))
-            )
-        return []
+
+def _decode_arguments(decode: Callable[[Any], Any], cls: type, data: Any) -> Any:
+    """Decode the input of a task, which another version of the task may have encoded."""
+    try:
+        return decode(data)
+    except msgspec.ValidationError:
+        aligned = align(bytes(data), cls)
+    return decode(aligned)
 
 
 def custom_classes(annotation: Any) -> Iterator[type]:
@@ -419,17 +444,6 @@ def _fields_of(value: Any) -> dict[Any, Any] | None:
     else:
         return None
     return tag | {name: item for name in names if (item := getattr(value, name, msgspec.UNSET)) is not msgspec.UNSET}
-
-
-def _missing_fields(old: Any, new: Any) -> Iterator[str]:
-    if isinstance(old, dict) and isinstance(new, dict):
-        for name, item in old.items():
-            yield from _missing_fields(item, new[name]) if name in new else [str(name)]
-    elif isinstance(old, list) and isinstance(new, list):
-        if len(old) > len(new):  # a struct with array_like=True has lost a field
-            yield f"number {len(new) + 1}"
-        for pair in zip(old, new, strict=False):
-            yield from _missing_fields(*pair)
 
 
 @contextlib.contextmanager

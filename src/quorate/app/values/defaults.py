@@ -41,7 +41,7 @@ def admit_default(parameter: Field, codec: Codec) -> Field:
             if _accepts(wider := _union(annotation, own_type), default, codec):
                 return parameter._replace(annotation=wider)
         if not _accepts_none(annotation) and not _codec_uses_none(annotation, codec):
-            codec.decoder_for(wider := _union(annotation, None))  # raises if msgspec lacks this union
+            codec.decoder(wider := _union(annotation, None))  # raises if msgspec lacks this union
             return parameter._replace(annotation=wider, default=None)
     return parameter
 

@@ -1,4 +1,4 @@
-"""Flags secrets and excluded fields in MessagePack data, so that they can be hidden without knowing any types.
+"""Flags parts of MessagePack data, such as secrets, which can then be recognized without knowing any types.
 
 MessagePack has several forms for most values, and msgspec always writes the shortest. To *flag* a value is to write it
 in a longer form than it needs. That is still valid MessagePack, so every decoder, and every release of Quorate, reads a
@@ -7,6 +7,8 @@ flagged value like any other. The flags are:
 * A secret string, bytes, array or map has a 32-bit length header. A secret integer is written as an int64.
 * The map key of an excluded field has a 32-bit length header.
 * A secret such as a float has no longer form, so its map key gets a 16-bit length header instead.
+* A *note* says what ``notes.py`` has to restore. A noted string has the next longer header than it needs. A noted map
+  key has an 8-bit length header, or, if it has a length header anyway, occurs twice in a row, with its value.
 
 Flags are stored, so their meaning must never change.
 
@@ -18,8 +20,9 @@ Flags are stored, so their meaning must never change.
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, final
 
 import msgspec
 
@@ -30,17 +33,22 @@ __all__ = [
     "flag_excluded",
     "flag_name_of_secret",
     "flag_secret",
+    "has_note",
     "is_array",
     "is_excluded",
     "is_map",
     "is_name_of_secret",
+    "is_noted_text",
     "is_secret",
     "items_of",
     "may_have_flags",
     "name_of",
+    "note_key",
+    "note_text",
     "pairs_of",
 ]  # fmt: skip
 
+_TEXT_8: Final = b"\xd9"
 _TEXT_16: Final = b"\xda"
 _TEXT_32: Final = b"\xdb"
 _BYTES_32: Final = b"\xc6"
@@ -63,6 +71,13 @@ _SECRET: Final = re.compile(rb"[\xdb\xc6\xdd\xdf]\0\0|\xd3(?:[\0-\x7f]|\xff{4}[\
 _ANY_MARK: Final = re.compile(_SECRET.pattern + rb"|\xda\0")
 
 _split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+
+
+@final
+class _RepeatedKey(bytes):
+    """A key whose pair occurs twice in the encoded map."""
+
+    __slots__ = ()
 
 
 def _parse(data: bytes) -> tuple[bytes, int, bytes]:
@@ -92,10 +107,14 @@ def items_of(array: bytes) -> list[bytes]:
 
 
 def pairs_of(data: bytes) -> list[tuple[bytes, bytes]]:
-    """Return the encoded keys and values of a map."""
+    """Return the encoded keys and values of a map. A repeated pair counts once, and :func:`build_map` repeats it."""
     _, count, contents = _parse(data)
     flat = items_of(_ARRAY_32 + (2 * count).to_bytes(4, "big") + contents)
-    return list(zip(flat[::2], flat[1::2], strict=True))
+    pairs = dict(zip(flat[::2], flat[1::2], strict=True))
+    if len(pairs) == count:
+        return list(pairs.items())
+    counts = Counter(flat[::2])
+    return [(_RepeatedKey(key) if counts[key] > 1 else key, item) for key, item in pairs.items()]
 
 
 def name_of(key: bytes) -> str | None:
@@ -111,6 +130,8 @@ def build_array(items: Iterable[bytes]) -> bytes:
 
 def build_map(pairs: list[tuple[bytes, bytes]]) -> bytes:
     """Return the MessagePack map of keys and values that are already encoded."""
+    if any(type(key) is _RepeatedKey for key, _ in pairs):
+        pairs = [pair for pair in pairs for _ in range(1 + (type(pair[0]) is _RepeatedKey))]
     count = len(pairs)
     if count < 16:
         header = bytes([0x80 | count])
@@ -146,7 +167,8 @@ def flag_excluded(name: bytes) -> bytes | None:
 
     Returns None if the key is not a string, or is too long to be flagged.
     """
-    return flag_secret(name) if _parse(name)[0] == _TEXT_32 else None
+    flagged = flag_secret(name) if _parse(name)[0] == _TEXT_32 else None
+    return flagged and (note_key(flagged) if has_note(name) else flagged)
 
 
 def is_excluded(name: bytes) -> bool:
@@ -160,12 +182,42 @@ def flag_name_of_secret(name: bytes) -> bytes | None:
     Returns None if the key is not a string, or is too long to be flagged.
     """
     type_byte, length, contents = _parse(name)
-    return _TEXT_16 + length.to_bytes(2, "big") + contents if type_byte == _TEXT_32 and length < 1 << 8 else None
+    if type_byte != _TEXT_32 or length >= 1 << 8:
+        return None
+    flagged = _TEXT_16 + length.to_bytes(2, "big") + contents
+    return note_key(flagged) if has_note(name) else flagged
 
 
 def is_name_of_secret(name: bytes) -> bool:
     """Return whether the encoded map key ``name`` flags its value as secret."""
     return name.startswith(_TEXT_16 + b"\0")
+
+
+def note_text(data: bytes) -> bytes:
+    """Add a note to an encoded string, unless it is a secret. Raises ValueError if it is too long for that."""
+    _, length, contents = _parse(data)
+    if length >= 1 << 8:
+        raise ValueError(f"a value of {length} characters cannot keep its type without an annotation: annotate it")
+    if is_secret(data):
+        return data
+    return _TEXT_8 + bytes([length]) + contents if length < 32 else _TEXT_16 + length.to_bytes(2, "big") + contents
+
+
+def is_noted_text(data: bytes) -> bool:
+    """Return whether an encoded value is a string with a note."""
+    return (data[0] == _TEXT_8[0] and data[1] < 32) or data.startswith(_TEXT_16 + b"\0")
+
+
+def note_key(key: bytes) -> bytes:
+    """Add a note to an encoded map key, for :func:`build_map`."""
+    if 0xA0 <= key[0] < 0xC0:
+        return _TEXT_8 + bytes([key[0] & 0x1F]) + key[1:]
+    return key if has_note(key) else _RepeatedKey(key)
+
+
+def has_note(key: bytes) -> bool:
+    """Return whether a key from :func:`pairs_of` has a note."""
+    return (key[0] == _TEXT_8[0] and key[1] < 32) or type(key) is _RepeatedKey
 
 
 def copy_flags(data: bytes, old_data: bytes) -> bytes:

@@ -12,24 +12,21 @@ import contextlib
 import functools
 import re
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from functools import cached_property
-from typing import Any, Final, NamedTuple, TypeVar, final, get_args
+from typing import Any, Final, final
 
 import msgspec
 
 from quorate.app.values import flags
+from quorate.app.values.nodes import TypeNode, classes_in, inner_node, is_open, keeps_extras, needs_concealing, node_of
 from quorate.values import models
 from quorate.values.annotations import (
     cached_by_annotation,
-    class_of,
     fields_of,
     is_record,
-    members,
-    parts,
-    sends_other_keys,
 )
-from quorate.values.fidelity import SCALARS, contents, item_kinds
+from quorate.values.fidelity import SCALARS, contents
 
 __all__ = [
     "MASK",
@@ -49,7 +46,6 @@ MASK: Final = "**********"
 UNKNOWN: Final[Any] = object()
 """Passed instead of the Python object when only its encoded bytes and its declared type are known."""
 
-_UNTYPED: Final = (Any, object, dict, list, tuple, set, frozenset)
 _CONTAINERS: Final = (dict, list, tuple, deque, set, frozenset)
 _MASK: Final = msgspec.msgpack.encode(MASK)
 _MASKED_VALUES: Final = (MASK, MASK.encode(), [MASK], {MASK: MASK})
@@ -60,138 +56,6 @@ _is_secret: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=4096)(mod
 _subclasses_of: Final[Callable[[type], list[type]]] = type.__subclasses__
 
 
-def is_open(annotation: Any) -> bool:
-    """Return whether some part of a type accepts any value. A model in such a part is decoded as plain data."""
-    return any(_takes_anything(kind) for kinds, _ in parts(annotation) for kind in kinds)
-
-
-def needs_concealing(annotation: Any) -> bool:
-    """Return whether decoding as this type may expose a secret or an excluded field as plain data.
-
-    That can happen in a part that accepts any value, and in the extra fields of a model with ``extra="allow"``.
-    """
-    return is_open(annotation) or any(map(_keeps_extras, _classes_in(annotation)))
-
-
-def _keeps_extras(cls: Any) -> bool:
-    return (getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})).get("extra") == "allow"
-
-
-def _takes_anything(kind: Any) -> bool:
-    cls = class_of(kind)
-    is_bare = cls in _UNTYPED or getattr(cls, "__module__", "") in ("collections", "collections.abc")
-    return isinstance(cls, TypeVar) or (is_bare and not get_args(kind) and not is_record(cls))
-
-
-class _Field(NamedTuple):
-    """A field of a record.
-
-    In a union, several classes may have this field. ``conditions`` has an entry for each class that excludes it: its
-    ``exclude_if`` function, or None if the class always excludes it.
-    """
-
-    name: str
-    node: _TypeNode
-    conditions: list[Callable[[Any], Any] | None]
-
-
-@final
-class _TypeNode:
-    """The types that are declared for one position in a value, as a node of a tree.
-
-    The child nodes, for fields and items, are created on first use.
-    """
-
-    def __init__(self, kinds: list[Any], declared: Any = None) -> None:
-        roots = [kind for kind in kinds if getattr(kind, "__pydantic_root_model__", False)]
-        while roots:
-            inner = members(fields_of(root := roots.pop())[0].annotation)
-            roots += [kind for kind in inner if getattr(kind, "__pydantic_root_model__", False)]
-            kinds = [kind for kind in kinds if kind is not root] + inner
-        self._kinds = kinds
-        self._records = [kind for kind in kinds if is_record(class_of(kind))]
-        self._declared = self._records if declared is None else [declared]
-        self.classes: Final = list(map(class_of, kinds))
-        self.is_secret: Final = any(map(models.is_secret, self.classes))
-        mappings = [kind for kind in kinds if kind not in self._records and _is_mapping(class_of(kind))]
-        self.is_open: Final = not kinds or any(map(_takes_anything, kinds + item_kinds(mappings, 1)))
-        """Whether this position accepts any value, as ``Any`` does, or is a dict whose values can be anything."""
-        self.accepts_mask: Final = not kinds or any(
-            cls in (Any, object) or type(cls) is TypeVar for cls in self.classes
-        )
-        """Whether the string ``MASK`` can replace a map or an array at this position, and still be decoded."""
-        self._takes_any_key = self.is_open or bool(mappings) or any(map(sends_other_keys, self._declared))
-        self.keeps_extras: Final = any(map(_keeps_extras, self.classes))
-        """Whether a pydantic model here has ``extra="allow"``."""
-        self._item_type_count = max([1, *(len(get_args(kind)) for kind in kinds)])
-        self._items: dict[int, _TypeNode] = {}
-        self._narrowed: dict[type, _TypeNode] = {}
-
-    def item(self, position: int) -> _TypeNode:
-        """Return the node of a container's item. For a dict, position 0 stands for the keys, and 1 for the values."""
-        position = min(position, self._item_type_count - 1)
-        if position not in self._items:
-            self._items[position] = _TypeNode(item_kinds(self._kinds, position))
-        return self._items[position]
-
-    @cached_property
-    def is_plain_array(self) -> bool:
-        """Whether an array at this node is not a record, and has no item that is declared as a secret."""
-        return not self._records and not any(self.item(position).is_secret for position in range(self._item_type_count))
-
-    def narrowed(self, cls: type) -> _TypeNode:
-        """Return this node as it applies to a record whose actual class is ``cls``."""
-        if cls not in self._narrowed:
-            bases = [kind for base in cls.__mro__ for kind in self._records if class_of(kind) is base]
-            declared = next(iter(bases or self._records[: len(self._kinds) == 1]), cls)
-            self._narrowed[cls] = _TypeNode([declared] if class_of(declared) is cls else [declared, cls], declared)
-        return self._narrowed[cls]
-
-    @cached_property
-    def fields(self) -> dict[Any, _Field]:
-        """The fields of this node's record types, by key. In a union, a field is hidden if any member hides it."""
-        by_key: dict[Any, list[Any]] = {}
-        for kind in self._records:
-            for field in fields_of(kind):
-                by_key.setdefault(field.key, []).append((field, models.exclusions(class_of(kind))))
-        return {
-            key: _Field(
-                pairs[0][0].name,
-                _TypeNode([kind for field, _ in pairs for kind in members(field.annotation)]),
-                [excluded[field.name] for field, excluded in pairs if field.name in excluded],
-            )
-            for key, pairs in by_key.items()
-        }
-
-    @cached_property
-    def _declared_keys(self) -> set[Any]:
-        keys: set[Any] = {field.key for kind in self._declared for field in fields_of(kind)}
-        configs = [config for kind in self._records if (config := getattr(kind, "__struct_config__", None))]
-        return keys | {0 if config.array_like else config.tag_field for config in configs if config.tag is not None}
-
-    def is_undeclared(self, key: Any) -> bool:
-        """Return whether decoding would drop this map key or array index, because no declared class has it."""
-        if not self._declared or self._takes_any_key or key in self._declared_keys:
-            return False
-        return any(type(other) is type(key) for other in self._declared_keys) or not self._declared_keys
-
-
-def _is_mapping(cls: Any) -> bool:
-    return isinstance(cls, type) and issubclass(cls, Mapping)
-
-
-@functools.lru_cache(maxsize=1024)
-def _cached_node(annotation: Any) -> _TypeNode:
-    return _TypeNode(members(annotation))
-
-
-def _node_of(annotation: Any) -> _TypeNode:
-    try:
-        return _cached_node(annotation)
-    except TypeError:  # Annotated with unhashable metadata
-        return _TypeNode(members(annotation))
-
-
 # Marking
 
 
@@ -200,7 +64,7 @@ def mark(data: bytes, annotation: Any, value: Any = UNKNOWN) -> bytes:
 
     Pydantic models inside ``data`` must already have been marked by :func:`mark_dump`.
     """
-    return _mark(data, _node_of(annotation), value, False) or data
+    return _mark(data, node_of(annotation), value, False) or data
 
 
 def mark_dump(model: Any, dumped: Any, encode: Callable[[Any], bytes]) -> Any:
@@ -213,7 +77,7 @@ def mark_dump(model: Any, dumped: Any, encode: Callable[[Any], bytes]) -> Any:
     if not (declares_hidden or (may_have_hidden and _has_hidden_parts(model, inner_records))):
         return dumped
     data = encode(dumped)
-    return msgspec.Raw(_mark(data, _node_of(model.__class__), model, True) or data)
+    return msgspec.Raw(_mark(data, node_of(model.__class__), model, True) or data)
 
 
 def create_marking_function(annotation: Any) -> Callable[[bytes, Any], bytes] | None:
@@ -226,12 +90,12 @@ def create_marking_function(annotation: Any) -> Callable[[bytes, Any], bytes] | 
 
 @cached_by_annotation
 def _any_class_hides_parts(annotation: Any) -> bool:
-    return any(map(_declares_hidden_parts, _classes_in(annotation)))
+    return any(map(_declares_hidden_parts, classes_in(annotation)))
 
 
 @cached_by_annotation
 def _record_classes_in(annotation: Any) -> list[type]:
-    return list(filter(is_record, _classes_in(annotation)))
+    return list(filter(is_record, classes_in(annotation)))
 
 
 @final
@@ -267,10 +131,6 @@ class _SubclassMarker:
         return data
 
 
-def _classes_in(annotation: Any) -> list[Any]:
-    return [class_of(kind) for kinds, _ in parts(annotation) for kind in kinds]
-
-
 def _declares_hidden_parts(cls: Any) -> bool:
     return models.is_secret(cls) or (is_record(cls) and bool(models.exclusions(cls)))
 
@@ -295,15 +155,15 @@ def _classify_hidden_parts(cls: Any) -> tuple[bool, bool, frozenset[type]]:
     The second result says whether the class has a field that accepts any value, or pydantic extra fields. The third
     lists the record classes inside it: any of them may get a subclass with secrets, even after this call.
     """
-    classes = _classes_in(cls)
+    classes = classes_in(cls)
     return any(map(_declares_hidden_parts, classes)), needs_concealing(cls), frozenset(filter(is_record, classes[1:]))
 
 
 @functools.lru_cache(maxsize=4096)
 def _inspect_class(cls: Any) -> tuple[bool, tuple[str, ...]]:
     """Return whether a class declares secrets or excluded fields, and which attributes to search for more."""
-    extras = ("__pydantic_extra__",) if _keeps_extras(cls) else ()
-    return any(map(_declares_hidden_parts, _classes_in(cls))), (*(field.name for field in fields_of(cls)), *extras)
+    extras = ("__pydantic_extra__",) if keeps_extras(cls) else ()
+    return any(map(_declares_hidden_parts, classes_in(cls))), (*(field.name for field in fields_of(cls)), *extras)
 
 
 def _has_hidden_parts(value: Any, bases: frozenset[type] = frozenset()) -> bool:
@@ -329,7 +189,7 @@ def _has_hidden_parts(value: Any, bases: frozenset[type] = frozenset()) -> bool:
     return False
 
 
-def _mark(data: bytes, node: _TypeNode, value: Any, is_in_dump: bool) -> bytes | None:
+def _mark(data: bytes, node: TypeNode, value: Any, is_in_dump: bool) -> bytes | None:
     """Return ``data`` with its secrets and excluded fields marked.
 
     Returns None for a secret that cannot be marked, such as a float. The caller then marks the secret's map key, or the
@@ -357,7 +217,7 @@ def _mark(data: bytes, node: _TypeNode, value: Any, is_in_dump: bool) -> bytes |
     return marked or flags.flag_secret(data)
 
 
-def _mark_items(items: list[bytes], node: _TypeNode, value: Any, is_in_dump: bool) -> bytes | None:
+def _mark_items(items: list[bytes], node: TypeNode, value: Any, is_in_dump: bool) -> bytes | None:
     is_in_order = isinstance(value, (list, tuple, deque)) or (isinstance(value, (set, frozenset)) and not is_in_dump)
     values = list(value) if is_in_order and len(value) == len(items) else [UNKNOWN] * len(items)
     marked = []
@@ -371,7 +231,7 @@ def _mark_items(items: list[bytes], node: _TypeNode, value: Any, is_in_dump: boo
     return flags.build_array(filter(None, marked))
 
 
-def _mark_pairs(pairs: list[tuple[bytes, bytes]], node: _TypeNode, value: Any, is_in_dump: bool) -> bytes | None:
+def _mark_pairs(pairs: list[tuple[bytes, bytes]], node: TypeNode, value: Any, is_in_dump: bool) -> bytes | None:
     is_dict = isinstance(value, dict)
     if node.item(0).is_secret or (is_dict and _has_hidden_parts(list(value))):
         return None
@@ -417,7 +277,7 @@ def conceal(data: bytes | msgspec.Raw, annotation: Any = Any, *, shows_names: bo
     be decoded as ``annotation``. With ``shows_names``, an excluded field keeps its name, and its value is masked.
     """
     try:
-        return _conceal(bytes(data), _node_of(annotation), shows_names, False)
+        return _conceal(bytes(data), node_of(annotation), shows_names, False)
     except msgspec.DecodeError, UnicodeError, RecursionError:  # invalid or too deeply nested: mask all of it
         return _MASK
 
@@ -477,12 +337,12 @@ def conceal_encoded(data: bytes) -> bytes:
     return msgspec.msgpack.encode(conceal_encoded(conceal(inner, shows_names=True)))
 
 
-def _conceal(data: bytes, node: _TypeNode | None, shows_names: bool, is_in_secret: bool) -> bytes:
+def _conceal(data: bytes, node: TypeNode | None, shows_names: bool, is_in_secret: bool) -> bytes:
     if node is None:
         return data
     is_secret = is_in_secret or flags.is_secret(data)
     if node.is_open and is_secret:
-        if node.accepts_mask or not (flags.is_map(data) or flags.is_array(data)):
+        if node.accepts_text or not (flags.is_map(data) or flags.is_array(data)):
             return _MASK
         return flags.build_map([(_MASK, _MASK)]) if flags.is_map(data) else flags.build_array([_MASK])
     if (node.is_secret and not node.is_open) or not (is_secret or flags.may_have_flags(data)):
@@ -490,27 +350,19 @@ def _conceal(data: bytes, node: _TypeNode | None, shows_names: bool, is_in_secre
     if flags.is_array(data):
         items = enumerate(flags.items_of(data))
         return flags.build_array(
-            _conceal(item, _inner_node(node, position, position), shows_names, is_secret) for position, item in items
+            _conceal(item, inner_node(node, position, position), shows_names, is_secret) for position, item in items
         )
     if not flags.is_map(data):
         return data
     pairs = []
     for key, item in flags.pairs_of(data):
-        inner = _inner_node(node, name := flags.name_of(key), 1)
+        inner = inner_node(node, name := flags.name_of(key), 1)
         if not (flags.is_excluded(key) and (node.is_open or (node.keeps_extras and name not in node.fields))):
-            pairs.append((key, _conceal(item, inner, shows_names, is_secret or flags.is_name_of_secret(key))))
+            shown = _conceal(item, inner, shows_names, is_secret or flags.is_name_of_secret(key))
+            # A key that kept its flag would be decoded as the key of a secret; see ``notes.py``.
+            pairs.append(
+                (msgspec.msgpack.encode(name) if node.is_open and flags.is_name_of_secret(key) else key, shown)
+            )
         elif shows_names:
             pairs.append((key, _MASK))
     return flags.build_map(pairs)
-
-
-def _inner_node(node: _TypeNode, key: Any, position: int) -> _TypeNode | None:
-    """Return the node of a field or an item, or None if no annotation describes it.
-
-    A part without an annotation was added by a pydantic serializer. That part must stay unchanged, because the model's
-    validator may need it when decoding.
-    """
-    if node.is_open or (node.keeps_extras and key not in node.fields):
-        return _node_of(Any)
-    inner = node.fields[key].node if key in node.fields else node.item(position)
-    return inner if inner.classes else None

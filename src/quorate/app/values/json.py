@@ -36,8 +36,8 @@ from quorate.app.values.codec import Codec
 from quorate.app.values.hidden import MASK, conceal, conceal_encoded, has_masked_secret
 from quorate.errors import InvalidArgument
 from quorate.values import models
-from quorate.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, members
-from quorate.values.fidelity import item_kinds
+from quorate.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, item_kinds, members
+from quorate.values.constraints import Constrain, Violation, constraints_of
 
 __all__ = [
     "InvalidField", "Number", "from_json", "key_fields", "key_of", "parse_json", "parse_word", "read_arguments",
@@ -264,10 +264,20 @@ def read_value(value: Any, annotation: Any, codec: Codec, *, name: str = "", is_
     if _has_declared_type(value, annotation):
         return value
     result = _convert(value, annotation, codec, name, is_shell)
+    if (constrain := constraints_of(annotation)) is not None:
+        result = _constrained(constrain, result, name)
     if has_masked_secret(result, annotation):
         advice = "pass the secret itself" + ", which --reveal prints" * is_shell
         raise _invalid(name, f'{name or "the value"} has the mask "{MASK}" in place of a secret: {advice}')
     return result
+
+
+def _constrained(constrain: Constrain, value: Any, name: str) -> Any:
+    try:
+        return constrain(value)
+    except Violation as error:
+        field = f"{name}{error.path}".removeprefix(".")
+        raise _invalid(field, f"{field}: {error.problem}" if field else error.problem) from None
 
 
 def _convert(value: Any, annotation: Any, codec: Codec, name: str, is_shell: bool) -> Any:

@@ -28,6 +28,7 @@ import msgspec
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.values.codec import Codec
 from quorate.app.values.generated import is_generated, may_be_generated
+from quorate.app.values.notes import HIDDEN_CLASSES, without_class
 from quorate.app.values.signatures import constant_default
 from quorate.values import models
 from quorate.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, members, parts
@@ -72,7 +73,10 @@ filled the field, and the second whether the earlier version of the class lacked
 type _Location = tuple[int | bytes, ...]
 """The positions in lists and the keys in dicts that lead to a value."""
 
-_encode: Final = msgspec.msgpack.encode
+_SCALARS: Final = SCALARS | HIDDEN_CLASSES
+"""A shape must not depend on whether a value that arrived without an annotation was a secret."""
+
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=without_class).encode
 _is_record: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=4096)(is_record)
 
 
@@ -329,22 +333,22 @@ class _Columns:
     def add(self, value: Any, node: _TypeNode, column: _Column, location: _Location, is_default: bool) -> None:
         """Add a value and its parts. ``is_default`` says that the value is a default, or is a part of one."""
         cls = type(value)
-        if cls in SCALARS or value is _ABSENT:
+        if cls in _SCALARS or value is _ABSENT:
             self._add_encoded(_plain_number(value) if cls is float else value, column, location, is_default)
         elif _is_record(cls):
             self._add_record(value, cls, node, column, location, is_default)
         elif isinstance(value, dict) and node.record_types_for_dict:
             self._add_record(value, node.record_of(value), node, column, location, is_default)
-        elif isinstance(value, dict) and not SCALARS.issuperset(map(type, itertools.chain(value, value.values()))):
+        elif isinstance(value, dict) and not _SCALARS.issuperset(map(type, itertools.chain(value, value.values()))):
             self._add_dict(value, node, column, location, is_default)
-        elif isinstance(value, _SEQUENCES) and SCALARS.issuperset(map(type, value)):
+        elif isinstance(value, _SEQUENCES) and _SCALARS.issuperset(map(type, value)):
             self._add_encoded(("items", list(map(_plain_number, value))), column, location, is_default)
         elif isinstance(value, _SEQUENCES):
             self._add_encoded(("list", len(value)), column, location, is_default)
             for position, item in enumerate(value):
                 item_column = _Column(f"{column.name}[{position if node.is_tuple else ''}]", column.label)
                 self.add(item, node.item(position), item_column, (*location, position), is_default)
-        elif isinstance(value, _SETS) and not SCALARS.issuperset(map(type, value)):
+        elif isinstance(value, _SETS) and not _SCALARS.issuperset(map(type, value)):
             self._add_set([(item,) for item in value], node, column, location, is_default)
         else:
             # Computing the digest also lets the codec detect a converter whose output differs each time.
@@ -504,7 +508,7 @@ class Shapes:
             is_default = _is_default(value, default)
             # Leave out a scalar that equals its default, so that the shape stays the same if the default is changed in
             # the code. The digest of a step's arguments does the same.
-            columns.add(_ABSENT if is_default and type(value) in SCALARS else value, node, column, (), is_default)
+            columns.add(_ABSENT if is_default and type(value) in _SCALARS else value, node, column, (), is_default)
         return columns
 
     def of(self, values: Sequence[Any], *, keeps_generated: bool = False) -> bytes:
@@ -513,7 +517,7 @@ class Shapes:
         Normally the shape leaves out values that a model's ``default_factory`` has generated. With ``keeps_generated``,
         the shape includes those values, so a generated field is compared if both versions of the class have it.
         """
-        if not SCALARS.issuperset(map(type, values)):
+        if not _SCALARS.issuperset(map(type, values)):
             with contextlib.suppress(*ENCODING_ERRORS):  # too deep for a shape, so fall back to comparing digests
                 if (columns := self._columns(values, is_generated, keeps_generated)).needs_shape:
                     return _encode(columns.shape())

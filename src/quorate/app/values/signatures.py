@@ -1,8 +1,8 @@
 """Finds the arguments, and the fields of arguments, that another version of a method would drop.
 
 A value may be dropped only if it is the sender's default, and only the sender knows its defaults. Each call and message
-therefore carries the *signature* of the sender's method: a hash of its parameters and fields, and their defaults. A
-receiver with the same signature has nothing to check.
+therefore carries the *signature* of the sender's method: a hash of its parameters and fields, their defaults, and the
+names of the parameters. A receiver with the same signature has nothing to check.
 """
 
 from __future__ import annotations
@@ -14,12 +14,13 @@ import hashlib
 import inspect
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final, NamedTuple
+from itertools import batched
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.values.codec import Codec
+from quorate.app.values.names import holds_arguments, match_names
 from quorate.values import models
 from quorate.values.annotations import (
     NO_DEFAULT,
@@ -33,7 +34,7 @@ from quorate.values.annotations import (
 )
 from quorate.values.fidelity import SCALARS, is_equal
 
-__all__ = ["constant_default", "dropped_arguments", "signature_of"]
+__all__ = ["Dropped", "constant_default", "dropped_arguments", "dropped_parts", "places_of", "signature_of"]
 
 DEFAULT_BYTES_MAX: Final = 256
 """A default with a longer encoding is left out of the signature, which is sent with every call."""
@@ -63,11 +64,35 @@ class _Record(NamedTuple):
         return self.keys is None or _checksum(key) in {self.keys[at : at + 2] for at in range(0, len(self.keys), 2)}
 
 
-_decode: Final = msgspec.msgpack.Decoder(tuple[bytes, list[_Record]]).decode
+class _Signature(NamedTuple):
+    """``names`` has a checksum of the name of each parameter. It is empty if they are matched only by position."""
+
+    digest: bytes
+    records: list[_Record]
+    names: bytes = b""
 
 
-def signature_of(parameters: Sequence[Field], codec: Codec, *, has_notes: bool = False) -> bytes:
-    """Return a method's signature: a hash and a list of ``_Record``, the first of which describes the parameters.
+class Encoder(Protocol):
+    """The part of a codec that encodes defaults."""
+
+    @property
+    def encode(self) -> Callable[[Any], bytes]: ...
+
+
+class Dropped(NamedTuple):
+    """A key that decoding has ignored. ``sent`` is the plain data with that key, and has become ``owner``."""
+
+    path: str
+    owner: Any
+    sent: Any
+    key: Any
+
+
+_decode: Final = msgspec.msgpack.Decoder(_Signature).decode
+
+
+def signature_of(parameters: Sequence[Field], codec: Encoder, *, has_notes: bool = False) -> bytes:
+    """Return a method's encoded ``_Signature``. The first of its records describes the parameters.
 
     ``has_notes`` says that Quorate appends data of its own after the arguments: the paths of generated fields (see
     ``generated.py``). A receiver may drop that data.
@@ -93,7 +118,19 @@ def signature_of(parameters: Sequence[Field], codec: Codec, *, has_notes: bool =
         _Record({key: entry for key, entry in entries.items() if key in keys_with_default or entry.records}, keys)
         for entries, keys in records
     ]
-    return msgspec.msgpack.encode((digest, trimmed_records if trimmed_records[0].entries else []))
+    names = [_checksum(parameter.name) for parameter in parameters]
+    return msgspec.msgpack.encode(
+        _Signature(digest, trimmed_records if trimmed_records[0].entries else [], b"".join(names))
+    )
+
+
+def places_of(signature: bytes, own_signature: bytes) -> list[int | None] | None:
+    """Return the receiver's position for each of the sender's parameters, or None if all keep their positions."""
+    sent, own = (list(batched(_decode(one).names, 2, strict=True)) if one else [] for one in (signature, own_signature))
+    if len(set(sent)) < len(sent) or len(set(own)) < len(own):  # two names have the same checksum
+        return None
+    places = match_names(sent, own)
+    return None if places == [place if place < len(own) else None for place in range(len(sent))] else places
 
 
 def _checksum(key: str | int) -> bytes:
@@ -117,7 +154,7 @@ def constant_default(field: Field) -> Any:
     return NO_DEFAULT
 
 
-def _encode_default(field: Field, codec: Codec) -> bytes:
+def _encode_default(field: Field, codec: Encoder) -> bytes:
     data = b""
     with contextlib.suppress(Exception):  # a default that cannot be encoded is treated like no default
         if (default := constant_default(field)) is not NO_DEFAULT:
@@ -163,24 +200,42 @@ def _constructs_constant(cls: Any) -> bool:
     )
 
 
-def dropped_arguments(names: Sequence[str], arguments: Sequence[Any], data: bytes, signature: bytes = b"") -> list[str]:
+def dropped_arguments(
+    names: Sequence[str],
+    arguments: Sequence[Any],
+    data: bytes,
+    signature: bytes = b"",
+    places: Sequence[int | None] | None = None,
+) -> list[str]:
     """Return the paths of the values in ``data`` that were lost in decoding it into ``arguments``.
 
-    A value that equals the sender's default, according to ``signature``, does not count as lost.
+    A value that equals the sender's default, according to ``signature``, does not count as lost. ``places`` is the
+    result of :func:`places_of`.
     """
-    records = _decode(signature)[1] if signature else []
+    records = _decode(signature).records if signature else []
     sender = _SenderTypes(records, records[:1])
     dropped: list[str] = []
     for position, raw in enumerate(msgspec.msgpack.decode(data, type=list[msgspec.Raw])):
-        try:
-            sent = msgspec.msgpack.decode(raw)
-        except msgspec.DecodeError, TypeError:  # a dict whose keys are records
-            sent = raw
-        if position < len(arguments):
-            dropped += _dropped_parts(arguments[position], sent, sender.inside(position), names[position])
+        sent, place = _plain(raw), position if places is None or position >= len(places) else places[position]
+        if place is not None and place < len(arguments):
+            dropped += [
+                one.path for one in _dropped_parts(arguments[place], sent, sender.inside(position), names[place])
+            ]
         elif not sender.may_drop(position, sent):
             dropped.append(f"argument number {position + 1}")
     return list(dict.fromkeys(dropped))
+
+
+def dropped_parts(value: Any, data: bytes | msgspec.Raw) -> Iterator[Dropped]:
+    """Yield each key in ``data`` that was lost in decoding it into ``value``."""
+    return _dropped_parts(value, _plain(data), _SenderTypes([], []), "")
+
+
+def _plain(data: bytes | msgspec.Raw) -> Any:
+    try:
+        return msgspec.msgpack.decode(data)
+    except msgspec.DecodeError, TypeError:  # a dict whose keys are records
+        return data
 
 
 class _SenderTypes(NamedTuple):
@@ -215,7 +270,7 @@ def _equals_default(sent: Any, default: bytes) -> bool:
         return False
 
 
-def _dropped_parts(value: Any, sent: Any, sender: _SenderTypes, path: str) -> Iterator[str]:
+def _dropped_parts(value: Any, sent: Any, sender: _SenderTypes, path: str) -> Iterator[Dropped]:
     if type(sent) in SCALARS:
         return
     if _is_root_model(value):
@@ -232,7 +287,7 @@ def _dropped_parts(value: Any, sent: Any, sender: _SenderTypes, path: str) -> It
                 inner = sender.inside(key)
                 yield from _dropped_parts(items[key], item, inner if inner.candidates else sender, path)
             elif len(value) < len(sent) and not sender.may_drop(key, item):
-                yield f"{path}.{key}"
+                yield Dropped(f"{path}.{key}", value, sent, key)
     elif isinstance(value, (list, tuple, deque, set, frozenset)) and isinstance(sent, list) and value:
         # A set cannot be paired with the sent list by position: its order differs, and items that differ only in a
         # dropped field may have merged.
@@ -250,8 +305,11 @@ def _one_of_each_type(items: Any) -> list[Any]:
     return list({type(item): item for item in items}.values())
 
 
-def _dropped_fields(value: Any, sent: dict[Any, Any] | list[Any], sender: _SenderTypes, path: str) -> Iterator[str]:
+def _dropped_fields(value: Any, sent: dict[Any, Any] | list[Any], sender: _SenderTypes, path: str) -> Iterator[Dropped]:
     fields = {field.key: field.name for field in fields_of(type(value))}
+    if holds_arguments(type(value)):
+        own, keys = list(fields.values()), list(sent if isinstance(sent, dict) else range(len(sent)))
+        fields = {key: own[at] for key, at in zip(keys, match_names(keys, own), strict=True) if at is not None}
     retained_keys = set(getattr(value, "__pydantic_extra__", None) or ())
     if isinstance(value, msgspec.Struct) and (config := value.__struct_config__).tag is not None:
         retained_keys.add(0 if config.array_like else config.tag_field)
@@ -263,7 +321,7 @@ def _dropped_fields(value: Any, sent: dict[Any, Any] | list[Any], sender: _Sende
         elif (
             key not in retained_keys and not sender.may_drop(key, item) and not _is_used_by_validator(value, sent, key)
         ):
-            yield f"{path}.{key}"
+            yield Dropped(f"{path}.{key}", value, sent, key)
 
 
 def _is_used_by_validator(value: Any, sent: Any, key: Any) -> bool:

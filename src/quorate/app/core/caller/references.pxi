@@ -41,7 +41,7 @@ cdef class BaseMethod:
     cdef public bint is_read, is_cast, is_stream, is_exactly_once, tolerates_duplicates, _has_records
     cdef public object encode_result, _encode_arguments, _decode_exact, _decode_result
 
-    start = decode_arguments = _bind = _without_dropped = _cannot_encode = _too_long = _misfit = abstract
+    start = decode_arguments = _bind = _cannot_encode = _too_long = _misfit = abstract
 
     cpdef bytes encode_arguments(self, tuple arguments, dict named):
         """Encode the arguments of a caller. Raises InvalidArgument if their number or names are wrong."""
@@ -60,10 +60,10 @@ cdef class BaseMethod:
         """Encode the arguments of a message. Raises InvalidArgument now if this version could not receive them."""
         cdef bytes data = BaseMethod.encode_arguments(self, arguments, named)
         try:
-            decoded = self._decode_exact(data)
+            self._decode_exact(data)
         except msgspec.DecodeError:
-            decoded = self.decode_arguments(data)
-        return self._without_dropped(data, decoded, self._bind(arguments, named)) if self._has_records else data
+            self.decode_arguments(data)
+        return data
 
     def start_encoded(self, component, data):
         """Decode the arguments and start the method. This is a faster ``decode_arguments`` plus ``start``."""

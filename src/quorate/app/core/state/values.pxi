@@ -3,6 +3,8 @@
 cdef object ANY = typing.Any
 cdef frozenset PLAIN_TYPES = frozenset({str, int, float, bool, bytes})  # these always read back as they are
 
+cdef int TYPES_MAX = 8  # how many earlier types of get() an instance remembers
+
 MUST_WAIT = object()
 
 
@@ -15,22 +17,23 @@ cdef class BaseStateView:
     cdef public object eraser  # a tuple of the context that has erased the key; another could write the state back
     cdef public int64_t attempted_writes  # since the transaction began; one that raised counts as dropped
     cdef public bytes reminding  # the reminder that is being delivered, unless its handler has replaced or deleted it
-    cdef public tuple read_item  # the map, the key and the bytes of the item that was read last
+    cdef public bint has_unknown_items  # whether it has read an item of a map with fields that its class lacks
     cdef public object home  # the activation, or None; its method fail() has the instance replaced
     cdef public tuple _memory  # the value of a component with state="memory"
-    cdef public object _read_as  # the type as which the value was read; False once this instance has replaced it
+    cdef public tuple _read_as  # all types that get() has asked for, if there are several or a value has unknown fields
     cdef public object _ended  # an event for the end of the transaction
     cdef readonly object _expected  # the type that the last get() asked for
     cdef readonly Batch pending  # the last commit of this instance, until it has ended
     cdef readonly Changes _changes
     cdef readonly Context _owner
     cdef object cls, checks, clock
-    cdef object decoder  # for the expected type; keys share it, whereas the collector would track a bound method of each
+    cdef object decode  # for the expected type; keys share it
+    cdef object checked  # the last encoded value that is known to have no renamed field
     cdef list observers
     cdef int64_t failures
-    cdef bint is_stored, is_pipelined
+    cdef bint is_stored, is_pipelined, may_have_unknown
 
-    save = abort = mark_stale = wait_until_durable = warn_of_dropped_fields = _warn_of_misfit = _is_in_memory = abstract
+    save = abort = mark_stale = wait_until_durable = _check_fields = _encode_carefully = _is_in_memory = abstract
     _convert = _misfit = _cannot_encode = _check_write = _prepare_and_write = _find_stored = _keep_apart = abstract
     _spill = abstract
 
@@ -48,8 +51,8 @@ cdef class BaseStateView:
         cdef Changes changes = None
         cdef Head head
         cdef tuple value
-        if type is not self._expected:
-            self._expected, self.decoder = type, None
+        if type is not self._expected and type != self._expected:
+            self.expect(type)
         if not self.is_stored and self._is_in_memory():
             schema, value = self.cls.schema, self._memory
         else:
@@ -68,36 +71,48 @@ cdef class BaseStateView:
             return default
         if schema != self.cls.schema:
             return self._convert(schema, value[0], type)
-        if self.decoder is None:
-            self.decoder = self.definition.extensions.codec.decoder_for(type)
+        if self.decode is None:
+            decoder = self.definition.extensions.codec.decoder_for(type)
+            self.decode, self.may_have_unknown, self.checked = decoder.decode_unchecked, decoder.unknown is not None, None
         try:
-            result = self.decoder.decode(value[0])
+            result = self.decode(value[0])
+            if self.may_have_unknown and value[0] is not self.checked:
+                self._check_fields(value[0], result, type)
+                self.checked = value[0]
         except msgspec.DecodeError as error:
             raise self._misfit(schema, type, error, value[0]) from None
-        if self._read_as is not False:
-            self._read_as = type
         return result
+
+    cdef expect(self, object type):
+        if self._expected is not ANY or self._read_as:
+            earlier = self._read_as or (self._expected,)
+            self._read_as = (type, *[one for one in earlier[:TYPES_MAX] if one != type])
+        self._expected, self.decode = type, None
 
     def _put(self, value):
         """Write the value. Return an awaitable if that has to wait, or else None."""
         self.attempted_writes += 1
         try:
             if type(value) is self._expected and type(value) in PLAIN_TYPES:
-                data, misfit = ENCODE(value), None
+                data = ENCODE(value)
+            elif self._read_as is not None:
+                data = self._encode_carefully(value)
             else:
-                data, misfit = <tuple?>self.checks.encode_state(value, self._expected)
+                data, misfit = <tuple?>self.checks.encode_state(value, self._expected, False, "whole")
+                if misfit:
+                    data = self._encode_carefully(value)
         except ENCODING_ERRORS as error:
             raise self._cannot_encode(error) from None
-        if misfit:
-            self._warn_of_misfit(value, misfit)
-        read_as, self._read_as = self._read_as, False
-        if read_as and self.key.is_loaded and (stored := self.visible_head().value):
-            self.warn_of_dropped_fields(stored[0], read_as, data)
-        return BaseStateView._write(self, (RAW(data),), False)
+        data = RAW(data)
+        if self._read_as is None:
+            self.checked = data
+        return BaseStateView._write(self, (data,), False)
 
     cpdef object _write(self, tuple value, bint has_waited):
         """Write a tuple of the encoded value, or delete the value. Return an awaitable if that has to wait."""
         cdef BaseKeyState key = self.key
+        if not value:  # the next value may have any type
+            self._expected, self._read_as, self.decode = ANY, None, None
         if not self.is_stored and self._is_in_memory():
             BaseStateView.edit(self)
             self._memory = value
