@@ -62,6 +62,13 @@ static int acquire(const char *key, uint64_t session) {
     return verdict();
 }
 
+static int take(const char *key, uint64_t session) {
+    head(OPERATION_TAKE, 0, session);
+    u64(0), u64(0), u64(0), u64(0), u64(1), u64(1), u64(1), name(key), u8(1), u8(0);
+    u64(0), u64(0), u64(0), u64(0), u64(0), u64(0), u32(0), u8(0), name("bucket"), u8(0), u8(0);
+    return verdict();
+}
+
 static int says(int right, const char *words) {
     sink out = {NULL, 0, 0};
     assert(rights_explain(&check, right, &out) == 0 && sink_u8(&out, 0) == 0);
@@ -84,6 +91,7 @@ int main(void) {
            put("a/1", COMMAND_FENCED, 7, "s/lock") == RIGHT_WRITE);
     assert(acquire("a/lock", 7) == RIGHT_GRANTED && acquire("s/lock", 7) == RIGHT_WRITE &&
            acquire("a/lock", 8) == RIGHT_SESSION);
+    assert(take("a/", 7) == RIGHT_GRANTED && take("a", 7) == RIGHT_WRITE && take("a/", 0) == RIGHT_WRITER);
 
     head(OPERATION_RELEASE, 0, 7), u64(1);
     assert(verdict() == RIGHT_GRANTED);

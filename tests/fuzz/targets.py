@@ -137,6 +137,18 @@ def state_with_ttls() -> Driver:
     return log
 
 
+def take(now_us: int) -> bytes:
+    parts = [commands.from_bucket("k", [1, 2], 7, now_us, 3, 1, 50, 9, 100), commands.from_bucket("", [], resets=True)]
+    return _store.KeyDeadlines(Store()).stamp(commands.take("api", 100, 10**7, 10**6, parts), 1, now_us)
+
+
+def state_with_buckets() -> Driver:
+    log = state()
+    log.ok(commands.set_version(7))
+    log.ok(take(1000))
+    return log
+
+
 def snapshot(data: bytes) -> None:
     """A store's content, in pieces. An accepted one restores a working store that saves the same bytes."""
     step = 1 + len(data) // 3
@@ -157,7 +169,7 @@ def snapshots() -> list[bytes]:
 
 def command(data: bytes) -> None:
     """A command of the log. No bytes crash the store or make it inconsistent."""
-    for log in (state(), state_with_ttls()):
+    for log in (state(), state_with_ttls(), state_with_buckets()):
         apply_command(log, data)
 
 
@@ -196,6 +208,7 @@ def commands_of_all_kinds() -> list[bytes]:
         c.increment("hits", ttl_ms=5),
         c.transaction([], [c.do_increment("new", ttl_ms=5)]),
         c.expire_keys([(state_with_ttls().index, 100), (1, 1)]),
+        take(2000),
     ]
 
 

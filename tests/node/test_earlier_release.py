@@ -66,6 +66,7 @@ def test_node_can_be_rolled_back_until_an_increment_or_a_condition_needs_version
     def use(client):
         yield lambda: client.increment("window", -1)
         yield client.transaction().when(quorate.op.value("plain") < 100).commit
+        yield lambda: client.limiter("api", rate=5).hit("anna")
 
     with Served(tmp_path) as cluster:
         upgrade_from(cluster, old_python)
@@ -89,7 +90,7 @@ def test_node_can_be_rolled_back_until_an_increment_or_a_condition_needs_version
         cluster.stop("c")
         cluster.start("c")
         with quorate.connect(cluster.url, timeout=PATIENCE) as client:
-            assert [bool(write()) for write in use(client)] == [False, True]
+            assert [bool(write()) for write in use(client)] == [False, True, True]
         until(lambda: all(status["store"]["version"] == 7 for status in cluster.statuses("abc")))
         cluster.verify()
 

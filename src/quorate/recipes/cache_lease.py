@@ -20,7 +20,7 @@ from typing import Final, final
 from quorate.backends.reply import Reply
 from quorate.client.backend import ClientSession
 from quorate.client.background import BackgroundTask
-from quorate.client.flow import Flow, Pause
+from quorate.client.flow import Answer, Flow, Pause
 from quorate.client.outcomes import checked
 from quorate.client.rollback import HistoryMark
 from quorate.errors import QuorateError, Rejected
@@ -28,7 +28,7 @@ from quorate.recipes._entries import Entries
 from quorate.recipes.cache_rows import MEMBERS, SLOT_NAMES, SLOTS, Invalidation, encode_confirmation
 from quorate.recipes.names import THIS_SESSION, Name, wait_for_events
 from quorate.store import commands
-from quorate.store.views import EventKind
+from quorate.store.views import EventKind, Result
 
 __all__ = ["CacheLease"]
 
@@ -66,6 +66,7 @@ class CacheLease:
         self._is_joining = False
         self._has_warned = False
         self._session: ClientSession | None = None
+        self._confirmation: Answer | None = None  # the last one, until its answer is read
         self._tasks: list[BackgroundTask] = []
 
     def request(self) -> Flow[None]:
@@ -106,7 +107,7 @@ class CacheLease:
             session = self._session = yield from backend.open_session(self.seconds, "", timeout)
             mark = HistoryMark(backend)
             revision = yield from self._read_slots()
-            yield from self._confirm(session, key)
+            checked((yield from backend.write(self._confirmation_for(key), timeout, session)))
             if self._is_closed:
                 self._end(session)
                 return
@@ -133,7 +134,7 @@ class CacheLease:
         """Stop answering from memory under this session. Return whether it was the present one."""
         if self._session is not session:
             return False
-        self._session = None
+        self._session = self._confirmation = None
         self._entries.set_lease(None)
         tasks, self._tasks = self._tasks, []
         for task in tasks:
@@ -163,6 +164,10 @@ class CacheLease:
             while session.held() and self._is_used():
                 session.limit(2 * self.seconds)
                 yield Pause(self.seconds)
+                if self._confirmation is not None and self._confirmation.done:
+                    yield from self._check_confirmation()
+        except QuorateError:
+            pass  # as in _follow
         finally:
             self._end(session)
 
@@ -183,9 +188,11 @@ class CacheLease:
                     if (slot := self._slots.get(event.name)) is not None:
                         is_awaited |= self._apply(slot, event.revision, event.value, event.kind is EventKind.PUT)
                 if is_awaited:
-                    yield from self._confirm(session, key)
-        except QuorateError as error:
-            self._warn(error)
+                    # Waiting for the answer would wake this thread once more for each invalidation.
+                    yield from self._check_confirmation()
+                    self._confirmation = session.submit(self._confirmation_for(key), self._context.timeout)
+        except QuorateError:
+            pass  # the next get asks for another lease
         finally:
             self._end(session)
 
@@ -212,7 +219,12 @@ class CacheLease:
         self.revisions = [revisions.get(key, 0) for key in self._slots]
         return page.revision
 
-    def _confirm(self, session: ClientSession, key: bytes) -> Flow[None]:
+    def _confirmation_for(self, key: bytes) -> bytes:
         put = commands.do_put(key, encode_confirmation(self.revisions), owned=True)
-        command = commands.transaction([], [put], session=THIS_SESSION, reserve=True)
-        checked((yield from self._context.backend.write(command, self._context.timeout, session)))
+        return commands.transaction([], [put], session=THIS_SESSION, reserve=True)
+
+    def _check_confirmation(self) -> Flow[None]:
+        """Raise the error of the last confirmation. Its invalidation must not wait for a lease that goes on."""
+        answer, self._confirmation = self._confirmation, None
+        if answer is not None:
+            checked(Result.decode((yield answer)[1]))
