@@ -33,13 +33,14 @@ from typing import Any, Final, NoReturn, final
 from quorate.backends.reply import Reply, settled
 from quorate.client.flow import Flow
 from quorate.engine.shutdown import is_over
-from quorate.errors import NodeFailed, NotHappened, QuorateError, RequestTimeout
+from quorate.errors import NodeFailed, NotHappened, QuorateError
 from quorate.recipes.acquisition import Acquisition, PermitHolders
 from quorate.recipes.callback_checks import check_callback
 from quorate.recipes.calls import Caller, Outcome
 from quorate.recipes.context import NOT_PICKLED, Notifier
 from quorate.recipes.handle import HeldPermit
 from quorate.recipes.options import PermitOptions, wait_seconds
+from quorate.recipes.waits import Waits
 
 __all__ = ["Candidacy"]
 
@@ -127,7 +128,7 @@ class Candidacy[T: HeldPermit]:
         self._was_suspended = False
         self._resumed = settled(None)  # pending while the candidate is suspended
         self._refusal: QuorateError | None = None  # during the pause after a refused campaign
-        self._waits: set[Reply[None]] = set()
+        self._waits = Waits()
         try:
             caller.open(self.retire, self._patience)
             self._background.start(self._run())
@@ -165,7 +166,7 @@ class Candidacy[T: HeldPermit]:
         if isinstance(self._refusal, NodeFailed) and limit and self._may_wait():
             self._refusal = None  # the node may run again, so end the pause and let the next campaign decide
             self.wake()
-        yield from self._until(is_decided, limit if self._may_wait() else 0.0)
+        yield from self._waits.until(is_decided, limit if self._may_wait() else 0.0)
         return term
 
     def resign(self, holders: TermHolders | None = None) -> Flow[None]:
@@ -206,9 +207,7 @@ class Candidacy[T: HeldPermit]:
 
     def wake(self) -> None:
         """Let all waiting flows check their conditions."""
-        if self._process == os.getpid():
-            for wait in set(self._waits):
-                wait.set(None)
+        self._waits.wake()
 
     def _has_ended(self) -> bool:
         return self._state is State.CLOSED or (self._state is State.KEEPING and self._is_retiring)
@@ -218,13 +217,13 @@ class Candidacy[T: HeldPermit]:
 
     def _step_down(self) -> Flow[None]:
         yield from self._request(lambda: self._state not in WORKING)
-        yield from self._until(lambda: self._state is not State.RELEASING, GOODBYE_SECONDS)
+        yield from self._waits.until(lambda: self._state is not State.RELEASING, GOODBYE_SECONDS)
 
     def _request(self, is_done: Callable[[], bool]) -> Flow[None]:
         """Wait for a limited time, because the callback may be waiting for the caller, as by joining its thread."""
         self.wake()
         if self._may_wait():
-            yield from self._until(is_done, self._patience)
+            yield from self._waits.until(is_done, self._patience)
             if not is_done() and self._state in WORKING:
                 _log.warning(
                     "stopped waiting for a callback of %s after %g s: let it return sooner, or choose a longer lease",
@@ -235,21 +234,6 @@ class Candidacy[T: HeldPermit]:
     def _may_wait(self) -> bool:
         """A callback would wait for itself, and a forked child for a thread of its parent."""
         return self._process == os.getpid() and not self._caller.is_inside()
-
-    def _until(self, condition: Callable[[], bool], timeout: float = math.inf) -> Flow[None]:
-        deadline = time.monotonic() + timeout
-        while True:
-            left = deadline - time.monotonic()
-            wait: Reply[None] = Reply(left)
-            try:
-                self._waits.add(wait)  # before the check, so that no change is missed
-                if condition() or left <= 0:
-                    return
-                with contextlib.suppress(RequestTimeout):
-                    yield wait
-            finally:
-                self._waits.discard(wait)
-                wait.set(None)  # removes the timer of a canceled task
 
     def _lost(self, reason: str) -> Any:
         self.wake()
@@ -270,7 +254,7 @@ class Candidacy[T: HeldPermit]:
                 try:
                     yield from self._serve_one_term()
                     reported = ""
-                    yield from self._until(lambda: self._resumed.done)
+                    yield from self._waits.until(lambda: self._resumed.done)
                 except QuorateError as error:
                     if self._background.ends or is_over():
                         return
@@ -306,7 +290,9 @@ class Candidacy[T: HeldPermit]:
                 has_failed = not (yield from self._lead(holders))
                 if self._options.full_lease and self._must_stop():
                     self._become(State.KEEPING)
-                    yield from self._until(lambda: self._is_closing or holders.is_resigning or not self._must_stop())
+                    yield from self._waits.until(
+                        lambda: self._is_closing or holders.is_resigning or not self._must_stop()
+                    )
             self._become(State.RELEASING)
             with contextlib.suppress(QuorateError):  # it was lost, or its release goes on in the background
                 yield from PermitHolders.release(holders, acquisition, None)
@@ -335,7 +321,7 @@ class Candidacy[T: HeldPermit]:
         task = self._background.start(request())
         try:
             yield started  # a greenlet that is killed before its start runs no `finally`
-            yield from self._until(lambda: ended.done or self._must_stop())
+            yield from self._waits.until(lambda: ended.done or self._must_stop())
         finally:
             if not ended.done:
                 task.cancel()
@@ -360,10 +346,10 @@ class Candidacy[T: HeldPermit]:
             call.then(lambda _: deposed.set(call.wait()))
 
         try:
-            yield from self._until(lambda: elected.done or must_end())
+            yield from self._waits.until(lambda: elected.done or must_end())
             if elected.done and elected.wait() is Outcome.RETURNED:
                 self._become(State.LEADING)
-                yield from self._until(must_end)
+                yield from self._waits.until(must_end)
         finally:  # also if the client ends this flow
             self._term = None
             self._become(State.STEPPING_DOWN)
@@ -381,7 +367,7 @@ class Candidacy[T: HeldPermit]:
     def _pause(self, is_cut_short: Callable[[], bool] = lambda: False) -> Flow[None]:
         passed = self._alarm(time.monotonic() + PAUSE_SECONDS)
         passed.then(lambda _: self.wake())
-        yield from self._until(lambda: passed.done or self._is_closing or self._is_retiring or is_cut_short())
+        yield from self._waits.until(lambda: passed.done or self._is_closing or self._is_retiring or is_cut_short())
 
     def _alarm(self, moment: float) -> Reply[None]:
         passed: Reply[None] = Reply()
