@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import gc
 import itertools
@@ -17,6 +18,7 @@ import pytest
 
 import quorate
 import quorate.aio
+from api.faces import client_of
 from polling import until
 from quorate.backends import reply
 from quorate.client.flow import run
@@ -431,3 +433,34 @@ def test_full_store_lets_a_restarted_process_claim_its_partitions() -> None:
         client.set_limits(store_bytes=1024, keys=1)
         consumers.join("a"), consumers.join("b")
         consumers.settle("a", "b")
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # of the tasks that are left behind
+def test_member_leaves_if_its_event_loop_is_closed_without_a_shutdown(
+    threads: quorate.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        await quorate.aio.Client(threads._core).partitions("orders", 2, rest, stop_seconds=0)
+
+    monkeypatch.setattr("quorate.recipes.partitioning.member.CHECK_SECONDS", 0.01)
+    loop = asyncio.new_event_loop()
+    loop.run_until_complete(main())
+    loop.close()
+    until(lambda: [row.key for row in threads.range(prefix=HOME)] == [HOME.encode() + b"live/plan"])
+    gc.collect()
+
+
+@pytest.mark.slow
+def test_the_most_partitions_are_shared_by_three_members(one_node: Any) -> None:
+    begun = []
+
+    async def work(partition: Any) -> None:
+        begun.append(partition.number)
+        await partition.wait()
+
+    with client_of(one_node, "remote", "asyncio") as client, contextlib.ExitStack() as stack:
+        members = []
+        for calls in 4096, 4096 + 2048, 4096 + 2048 + 1365:
+            members.append(stack.enter_context(client.partitions("most", 4096, work, lease=30)))
+            until(lambda: len(begun) == calls)  # noqa: B023
+        assert sorted(len(member.owned) for member in members) == [1365, 1365, 1366]
