@@ -6,7 +6,7 @@ The built-in stores override what they can do faster. A user's store gets the de
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
-from typing import Final, get_protocol_members
+from typing import Any, Final, get_protocol_members
 
 from quorate.app.core.records.slots import SlotId
 from quorate.app.state.store import PAGE_ENTRIES, Address, Due, Entry, IndexStore, Kind, StateStore
@@ -69,11 +69,16 @@ class _CustomStore(BaseStore):
     """A user's store, with defaults for the members that it lacks."""
 
     def __init__(self, store: StateStore) -> None:
-        # Take no other method of BaseStore. A store that wraps a built-in one may pass unknown names on to it, and yet
-        # has to see each call of its own scan() and due().
-        vars(self).update({name: getattr(store, name) for name in _USERS_MEMBERS if hasattr(store, name)})
+        self._store = store
         if isinstance(store, IndexStore):
             vars(self).update(search=store.search, count=store.count, seal=store.seal)
+
+    def __getattribute__(self, name: str) -> Any:
+        # Pass on no other method of BaseStore. A store that wraps a built-in one may pass unknown names on to it, and
+        # yet has to see each call of its own scan() and due().
+        if name in _USERS_MEMBERS and hasattr(self._store, name):
+            return getattr(self._store, name)
+        return super().__getattribute__(name)
 
 
 def with_defaults(store: StateStore) -> BaseStore:
