@@ -50,15 +50,14 @@ def test_fake_is_accepted_by_class():
     assert select({Pool: 1}, pool=Pool) == {"pool": 1}
 
 
-def test_two_attributes_never_share_a_resource_silently(caplog):
+def test_two_attributes_share_a_resource_only_if_there_is_no_other():
     named, both = {"primary": FIRST, "replica": SECOND}, {"primary": Pool, "replica": Pool}
     assert select(named, **both) == named
     with pytest.raises(ConfigError, match=r"Cart.replica needs a Pool.*there are: primary"):
         select({"primary": FIRST}, **both)
-    for listed in [FIRST], [FIRST, SECOND]:
-        caplog.clear()
-        assert select(listed, **both) == dict.fromkeys(both, FIRST)
-        assert "Cart.primary and replica both get the first Pool: provide them by name" in caplog.text
+    assert select([FIRST], **both) == dict.fromkeys(both, FIRST)
+    with pytest.raises(ConfigError, match=r"Cart\.primary and replica both need a Pool.*provide them by name"):
+        select([FIRST, SECOND], **both)
 
 
 def test_attribute_that_the_component_assigns_is_not_required():

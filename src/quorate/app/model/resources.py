@@ -13,7 +13,6 @@ import dis
 import enum
 import functools
 import inspect
-import logging
 import sys
 import types
 import uuid
@@ -34,8 +33,6 @@ _VALUES: Final = (
     msgspec.Struct, datetime.date, datetime.time, datetime.timedelta, decimal.Decimal, enum.Enum, uuid.UUID,
 )  # fmt: skip
 """An attribute of such a type holds plain data, so it does not require a resource."""
-
-_log = logging.getLogger("quorate.app")
 
 
 class _ResourcePlaceholder:
@@ -138,11 +135,11 @@ class Resources:
             elif cls is not None and (candidates := supply.of_class(cls)):
                 selected[name] = candidates[0]
                 first = first_names.setdefault(cls, name) if is_required else name
-                if first != name:
-                    _log.warning(
-                        "%s%s and %s both get the first %s: provide them by name, as in {%r: ..., %r: ...}",
-                        prefix, first, name, cls.__name__, first, name,
-                    )  # fmt: skip
+                if first != name and len(candidates) > 1:
+                    raise ConfigError(
+                        f"{prefix}{first} and {name} both need a {cls.__name__}, and several were provided: provide "
+                        f"them by name, as in {{{first!r}: ..., {name!r}: ...}}"
+                    )
             elif is_required:
                 names = ", ".join(key for key in self._provided.keyed | self._yielded.keyed if isinstance(key, str))
                 raise ConfigError(
