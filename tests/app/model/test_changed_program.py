@@ -34,16 +34,37 @@ def version(class_name, stored=int, **options):
     return app, app.sharded(slots=1, **options)(type(class_name, (Base,), {}))
 
 
-@pytest.mark.parametrize(("name", "total"), [("Cart", 100), (None, 0)])
+@pytest.mark.parametrize(("name", "total"), [("Cart", 100), ("Basket", 0)])
 @in_event_loop
-async def test_renamed_class_keeps_its_state_by_name_or_warns(name, total, caplog):
-    (old, cart), (new, basket) = version("Cart"), version("Basket", name=name)
+async def test_renamed_class_is_refused_until_it_says_which_state_it_has(name, total, caplog):
+    (old, cart), (renamed, _), (new, basket) = version("Cart"), version("Basket"), version("Basket", name=name)
+
+    async def assert_refused():
+        with pytest.raises(ConfigError, match=r"Basket is new, and the app has stored state of Cart.*name='Cart'"):
+            async with renamed.run(client):
+                pass
+
     async with quorate.aio.local() as client:
         async with old.run(client):
             await cart.at("anna").put(100)
+            await assert_refused()
+        await assert_refused()
         async with new.run(client):
             assert await basket.at("anna").rewrite() == total
-    assert ("stored component Cart that no worker declares" in caplog.text) is (name is None)
+    assert ("stored component Cart that no worker declares" in caplog.text) is (name == "Basket")
+
+
+@in_event_loop
+async def test_new_class_may_replace_one_without_state_or_join_another_program():
+    (unused, _), (old, cart), other = version("Unused"), version("Cart"), q.App("changed")
+    other.sharded(slots=1)(type("Visits", (Counter,), {}))
+    async with quorate.aio.local() as client:
+        async with unused.run(client):
+            pass
+        async with old.run(client):
+            await cart.at("anna").put(100)
+            async with other.run(client) as worker:
+                assert worker.name
 
 
 @pytest.mark.parametrize("kind", ["singleton", "daemon"])

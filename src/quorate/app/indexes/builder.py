@@ -187,7 +187,7 @@ class Builder:
 
     def _plan(self, builds: Builds, scan: str) -> Builds:
         workers = self._table.workers.values()
-        offers = [worker.offers[self._name].indexes for worker in workers if self._name in worker.offers]
+        offers = [worker.offers[self._name] for worker in workers if self._name in worker.offers]
         if not offers:
             raise Moved("this worker has lost its session")
         return plan(builds, offers, scan)
@@ -285,7 +285,7 @@ class Builder:
                 indexes[name] = Build(build.version, "waiting")
             else:
                 await cast(IndexStore, self._store).seal(self._name, name, build.id.encode())
-                indexes[name] = Build(build.version, "complete", build.id)
+                indexes[name] = Build(build.version, "complete", build.id, code=build.code)
         return replace(builds, indexes=indexes)
 
     async def _prepare(self, building: dict[str, Build]) -> None:

@@ -6,7 +6,7 @@ all new indexes of a component, and removes the rows of those that no worker dec
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final, Literal, TypeAlias
 
 import msgspec
@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from quorate.aio import Client
 from quorate.api import op
+from quorate.app.core.records.slots import Offer
 from quorate.app.placement.table import INDEXES, Table
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.errors import Unsupported
@@ -52,6 +53,12 @@ class Build(msgspec.Struct, frozen=True, omit_defaults=True):
     """The id of the scan that builds or has built the index. It also serves as the seal."""
     misfits: tuple[Misfit, ...] = ()
     more_misfits: int = 0
+    code: str = ""
+    """The hash of the function that builds or has built the index, if it is known."""
+
+    def is_for(self, version: int, code: str) -> bool:
+        """Return whether the rows are those of a function with this version and this hash."""
+        return self.version == version and self.code in ("", code)
 
     def with_misfits(self, misfits: Sequence[Misfit]) -> Build:
         """Return the build with these misfits added. It keeps the first few, and counts the rest."""
@@ -85,18 +92,23 @@ RecordWrite: TypeAlias = tuple[str, Builds, int]
 """A component, its new record, and the revision of the record that this replaces."""
 
 
-def plan(builds: Builds, offers: Sequence[Mapping[str, int]], scan: str) -> Builds:
+def plan(builds: Builds, offers: Sequence[Offer], scan: str) -> Builds:
     """Return the record for the indexes that the workers offer. ``scan`` is the id of a new scan, if one is needed."""
-    common = {name: version for name, version in offers[0].items() if all(o.get(name) == version for o in offers)}
+    first, *others = (
+        {name: (version, offer.index_codes.get(name, "")) for name, version in offer.indexes.items()}
+        for offer in offers
+    )
+    common = {name: function for name, function in first.items() if all(one.get(name) == function for one in others)}
     indexes, needs_scan = dict(builds.indexes), False
-    for name, version in common.items():
+    for name, (version, code) in common.items():
         build = indexes.get(name)
-        if build is None or build.version != version or build.state in ("waiting", "removing"):
-            indexes[name], needs_scan = Build(version, "building"), True
+        if build is None or not build.is_for(version, code) or build.state in ("waiting", "removing"):
+            build, needs_scan = Build(version, "building"), True
+        indexes[name] = replace(build, code=code)
     for name, build in builds.indexes.items():
         if name in common:
             continue
-        if any(name in offer for offer in offers):
+        if any(name in offer.indexes for offer in offers):
             indexes[name] = Build(build.version, "waiting")
         elif build.state != "removing":
             indexes[name], needs_scan = Build(build.version, "removing"), True
@@ -104,7 +116,7 @@ def plan(builds: Builds, offers: Sequence[Mapping[str, int]], scan: str) -> Buil
         return replace(builds, indexes=indexes)
     for name, build in indexes.items():
         if build.state == "building":
-            indexes[name] = Build(build.version, "building", scan)
+            indexes[name] = Build(build.version, "building", scan, code=build.code)
     return Builds(builds.generation, indexes, scan, b"")
 
 

@@ -266,6 +266,8 @@ def describe_progress(table: Table, component: str, index: str, version: int, bu
     build = None if builds is None else builds.select("building").get(index)
     if names := lacking(table, component, index, version):
         return f"its build waits until all workers declare version {version}; upgrade or stop {', '.join(names)}"
+    if len({offer.index_codes.get(index) for name, offer in table.offers() if name == component}) > 1:
+        return "its build waits until all workers have the same code for its function; upgrade or stop the others"
     if reason := table.explain_no_host(component):
         return reason
     if builds is None or build is None:

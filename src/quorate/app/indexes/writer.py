@@ -111,12 +111,13 @@ class IndexWriter:
         component, client, generation = definition.name, self._binding.client, self._binding.record.generation
         if (indexer := self._indexers.get(component)) is None:
             indexer = self._indexers[component] = Indexer(definition)
+        codes = definition.index_codes
         scan, scanned_at = self._scans.get(component, ("", 0.0))
         lost = scan if 0 <= self._went_back_at - scanned_at < RECENT_SECONDS else None
         while builds is not None:
             kept = {
                 name for name, index in definition.indexes.items()
-                if name in builds.indexes and builds.indexes[name].version == index.version
+                if name in builds.indexes and builds.indexes[name].is_for(index.version, codes.get(name, ""))
             }  # fmt: skip
             indexer.written |= kept  # a builder may have added one since the record was read
             broken = [

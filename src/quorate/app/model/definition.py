@@ -16,9 +16,11 @@ import msgspec
 from quorate.app.common.durations import Duration, to_seconds
 from quorate.app.core._core import KEY_BYTES_MAX, BaseDefinition, slot_of
 from quorate.app.core.records.slots import Declaration, Offer, Slot
+from quorate.app.model.attributes import StateAttributes
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime, current
 from quorate.app.model.extensions import Extensions
+from quorate.app.model.fingerprints import fingerprint_of
 from quorate.app.model.index import indexes_of
 from quorate.app.model.introspection import read_signature
 from quorate.app.model.members import members_of
@@ -110,6 +112,8 @@ class Definition(BaseDefinition):
         self._find_runtime = app.runtime_for_references or app.runtime
         self.cls: Final = cls
         self.name = str.__str__(name or cls.__name__)  # a member of an Enum would be formatted with its class
+        self.may_be_renamed: Final = self._is_users_class and name is None and state == "store"
+        """Whether a new name of the class would hide its stored state."""
         self.declaration = declaration
         self.default_slots: int | None = None
         """For a task without ``slots=``: the number that it gets if the app has not stored one."""
@@ -173,8 +177,32 @@ class Definition(BaseDefinition):
             if get_method_options(function)
         }
 
+    @cached_property
+    def _state_attributes(self) -> StateAttributes:
+        return StateAttributes(self.cls)
+
+    def guard[F: Callable[..., Any]](self, function: F, component: Component[Any] | None = None) -> F:
+        """Keep a failure of a method from leaving a changed copy of the state behind; see ``attributes.py``."""
+        has_state = self._is_users_class and self.state == "store"
+        return self._state_attributes.guard(function, component) if has_state else function
+
+    @cached_property
+    def on_reminder(self) -> Callable[[Component[Any], str], Any]:
+        """The class's ``on_reminder``, with :meth:`guard`."""
+        return self.guard(self.cls.on_reminder)
+
+    @cached_property
+    def index_codes(self) -> dict[str, str]:
+        """The hash of the code on which each of the user's indexes depends."""
+        upgrade = getattr(self.cls.upgrade, "__func__", self.cls.upgrade)
+        further = () if upgrade is vars(Component)["upgrade"].__func__ else (upgrade, self.cls.schema)
+        indexes = self.indexes.items() if self._is_users_class else ()
+        return {name: fingerprint_of(index.function, index.type, *further) for name, index in indexes}
+
     def _build_method(self, name: str) -> Method:
         method = Method(self.name, name, self._functions[name], self.extensions.codec)
+        if method.kind in ("call", "cast"):
+            method.function = self.guard(method.function)
         if name in self.argument_types:
             method.mark_arguments(self.argument_types[name])
         return method
@@ -217,7 +245,7 @@ class Definition(BaseDefinition):
             methods = tuple(
                 name for name, options in by_name.items() if options and options.kind == "call" and options.idempotent
             )
-        return Offer(methods, self.where, indexes=indexes)
+        return Offer(methods, self.where, indexes=indexes, index_codes=self.index_codes)
 
     def encode_key(self, key: Any) -> bytes:
         """Return the bytes of a key. Raises InvalidArgument if the key does not have the declared type."""

@@ -44,8 +44,8 @@ class Index[V]:
     """An index over the values of a sharded component: ``by_customer = q.Index(Record, lambda order: order.customer)``.
 
     ``function`` maps a value of ``type`` to a scalar, to a tuple of scalars, or to None for a key that is left out. It
-    must depend on the value alone. If it raises, the write is refused. Increase ``version`` whenever its results change
-    for stored values; the index is then rebuilt while the app runs.
+    must depend on the value alone. If it raises, the write is refused. If its code changes, the index is rebuilt while
+    the app runs. Increase ``version`` to rebuild it after any other change, such as one in a library.
 
     Raises ConfigError for an invalid function or version.
     """

@@ -38,7 +38,7 @@ class Timer:
         self._turns = turns
         self._problem = (owned, turns.state.key.address.key, self.name)
         self._seconds = seconds
-        self._function = function
+        self._function = owned.definition.guard(function, turns.component)
         self._clock = turns.environment.runtime.clock
         self._alarm = self._clock.call_later(seconds, self._ring)
 

@@ -7,6 +7,7 @@ from quorate.app.door.entrance import convert, refuse_old_workers
 from quorate.app.placement.copies import check_store_workers
 from quorate.app.placement.membership import check_declarations
 from quorate.app.stores.binding import Binding, open_store
+from quorate.app.worker.renames import refuse_renamed_classes
 from quorate.app.worker.setup import WorkerSetup
 
 __all__ = ["convert_old_data", "open_storage"]
@@ -31,4 +32,5 @@ async def open_storage(setup: WorkerSetup) -> Binding:
 async def convert_old_data(setup: WorkerSetup, binding: Binding) -> None:
     """Convert the app's data if that is needed. There is no way back, so check all else about the worker first."""
     check_declarations(setup.declarations, setup.watcher.table)
+    await refuse_renamed_classes(setup, binding)
     await convert(binding, setup.ttl, {name for name, one in setup.definitions.items() if not one.is_workflow})

@@ -50,6 +50,8 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     """For the component ``jobs``: the jobs that the worker knows."""
     indexes: dict[str, int] = {}
     """The version of each index that the worker declares."""
+    index_codes: dict[str, str] = {}
+    """The hash of the function of each index that the program has declared; see ``model/fingerprints.py``."""
     signals: tuple[str, ...] = ()
     """For a workflow: the signals that the worker declares."""
     is_standby: bool = False
