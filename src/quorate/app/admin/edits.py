@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from quorate.app.values import flags
+from quorate.app.values._scan import has_flags
 from quorate.app.values.hidden import MASK, conceal
 from quorate.errors import InvalidArgument
 
@@ -28,7 +29,7 @@ def restore_hidden_parts(new: bytes, stored: bytes | None) -> bytes:
 
     Raises InvalidArgument if it is not certain which part a mask stands for.
     """
-    if stored is not None and conceal(stored, shows_names=True) == stored:  # nothing is hidden
+    if stored is not None and not has_flags(stored) and conceal(stored) == stored:
         return new if has_masks(stored) else _refuse_masks(new)
     try:
         return _restore_hidden(new, stored)
@@ -58,6 +59,8 @@ def _restore_hidden(new: bytes, stored: bytes | None) -> bytes:
         return stored
     if flags.is_secret(stored):
         return flags.flag_secret(_refuse_masks(new)) or new
+    if flags.is_noted_text(stored) and flags.name_of(new) is not None:  # an edited Decimal stays a Decimal
+        return flags.note_text(_refuse_masks(new))
     if flags.is_map(new) and flags.is_map(stored):
         before = {_without_hiding_flags(key): (key, item) for key, item in flags.pairs_of(stored)}
         return flags.build_map(

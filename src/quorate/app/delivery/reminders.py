@@ -97,7 +97,7 @@ class Reminders(WorkKind):
                 if entry.due != NEXT_OWNER:
                     call.runtime.extensions.late("reminder", state.definition.name, now - entry.due)
                 state.reminding = name
-                await call.around(lambda: resolve(component.on_reminder(name.decode())))
+                await call.around(lambda: resolve(state.definition.on_reminder(component, name.decode())))
                 if state.reminding == name:
                     await state.set_reminder(name, None)
 

@@ -48,6 +48,7 @@ from quorate.app.values.names import NamedArguments
 from quorate.app.values.notes import note_types
 from quorate.app.values.shapes import has_default
 from quorate.app.workflows.handle import WorkflowHandle, start_message, start_options
+from quorate.app.workflows.journal import old_rules
 from quorate.app.workflows.journal.records import WorkflowStatus, compute_step_id
 from quorate.app.workflows.replay.program import POLICY, QueuedStep
 from quorate.app.workflows.replay.replay import RunContext
@@ -223,10 +224,13 @@ class Task[**P, R]:
             raise InvalidArgument(
                 f"{self.method.shown}: {name!r} is a resource, which the worker provides: leave it out"
             )
+        method, context = self.method, current.get()
+        if isinstance(context, RunContext) and old_rules.accepts_lossy_arguments(context.replay._record):
+            method = method.with_old_rules
         try:
             if self._variadic is not None:
-                return self._input_type(**self.method.check_arguments((), self._variadic.pack(arguments, named)))
-            return self._input_type(**self.method.check_arguments(arguments, named))
+                return self._input_type(**method.check_arguments((), self._variadic.pack(arguments, named)))
+            return self._input_type(**method.check_arguments(arguments, named))
         except Exception as error:
             hide_own_locals(error)
             raise

@@ -10,6 +10,7 @@ format  release      what differs
 3, 4    0.3 and 0.4  ``q.map`` and the end of ``run()`` do not wait for canceled tasks to clean up.
 3 to 5  0.3 to 0.5   A repeated ``result()`` does not ask again. Only ``q.Canceled`` waits for an SQL transaction.
 3 to 7  0.3 to 0.10  ``except Exception`` catches a cancel. No cancel reaches the child of an ``execute()``.
+3 to 7  0.3 to 0.10  The arguments of steps and calls may lose fields, and need not meet their constraints.
 ======  ===========  ==============================================================================================
 
 A later release wrote these formats too, until the app was finalized.
@@ -27,9 +28,9 @@ from quorate.app.core.asyncio_internals import awaited_by, coroutines_of, was_ga
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 
 __all__ = [
-    "ChildCancel", "TaskCancel", "await_until_next_cancel", "cancel_awaits", "cancels_only_awaits", "detaches_children",
-    "ends_without_clean_up", "has_catchable_cancel", "keeps_first_result", "leaves_transactions", "map_with_gather",
-    "may_hide_attempts",
+    "ChildCancel", "TaskCancel", "accepts_lossy_arguments", "await_until_next_cancel", "cancel_awaits",
+    "cancels_only_awaits", "detaches_children", "ends_without_clean_up", "has_catchable_cancel", "keeps_first_result",
+    "leaves_transactions", "map_with_gather", "may_hide_attempts",
 ]  # fmt: skip
 
 _WAITING_MODULES: Final = ("asyncio.locks", "asyncio.queues", "asyncio.tasks")
@@ -150,4 +151,9 @@ def has_catchable_cancel(record: RunRecord) -> bool:
 
 def detaches_children(record: RunRecord) -> bool:
     """Return whether ``execute()`` is nothing but ``start()`` and ``result()``."""
+    return record.format < 8
+
+
+def accepts_lossy_arguments(record: RunRecord) -> bool:
+    """Return whether a run may pass on what is refused now: a subclass with more fields, or a broken constraint."""
     return record.format < 8

@@ -29,6 +29,7 @@ from quorate.app.model.methods import Method
 from quorate.app.model.retry import Retry
 from quorate.app.runtime._stacks import FrameCopy
 from quorate.app.state.runs import RunFields
+from quorate.app.values.checks import Strictness
 from quorate.app.values.forwarding import with_forwarded_flags
 from quorate.app.values.hidden import conceal_error, needs_concealing
 from quorate.app.values.shapes import Shapes
@@ -204,6 +205,8 @@ class Program:
             # An overridden step, called via super(), is not in _policies. It is named by its qualified name.
             name = self.name if self.task else self._policies.get(policy, policy.function.__qualname__)
             method = self.methods[policy.function] = Method(self.name, name, policy.function, self.extensions.codec)
+            if not self.task:  # only run() gets this result, so nothing is hidden by leaving fields out
+                method.require_whole_results()
             method.uses_thread |= policy.transaction is not None and not policy.transaction.is_async
             # uses_thread makes an attempt wait for the workflow's pool. With process=True, that pool holds processes.
             method.uses_thread |= bool(self.queued and self.queued.child)
@@ -243,17 +246,19 @@ class Program:
 
     # Values
 
-    def encode(self, value: Any, type: Any, role: str, *, is_received: bool = False) -> bytes:
+    def encode(
+        self, value: Any, type: Any, role: str, *, is_received: bool = False, strictness: Strictness = "part"
+    ) -> bytes:
         """Encode an input, a result or a signal. Raises InvalidArgument unless it can be decoded again as ``type``.
 
-        ``role`` names the value in the error message, as in "the input". For ``is_received``, see ``encode_state``.
+        ``role`` names the value in the error message, as in "the input". For the options, see ``encode_state``.
         """
         try:
             if value.__class__ is type and type in SCALARS:
                 return self.extensions.codec.encode(value)
             if value.__class__ is msgspec.Raw and self.task:  # a result that Replay.encoded_step() left encoded
                 return bytes(value)
-            data, mismatch = self.extensions.checks.encode_state(value, type, is_received)
+            data, mismatch = self.extensions.checks.encode_state(value, type, is_received, strictness)
         except ENCODING_ERRORS as error:
             raise InvalidArgument(f"{role} of {self.name} cannot be encoded: {error}") from None
         if mismatch:

@@ -674,7 +674,7 @@ class Replay(BaseReplay):
     ) -> Step:
         """Build a step with its encoded arguments. Make the run stuck if they cannot be encoded and decoded."""
         step = Step(kind, name, self.line(), None)
-        step.method = method
+        step.method = method = method.with_old_rules if old_rules.accepts_lossy_arguments(self._record) else method
         try:
             step.arguments = method.encode_arguments(arguments, named)
             method.decode_arguments(step.arguments)
@@ -897,7 +897,7 @@ class Replay(BaseReplay):
             if not self.position:
                 self.stop("run() restarts before its first step, and so would never end: await a step or a wait first")
             try:
-                self._restart = self.program.encode(input, self.program.input_type, "the input")
+                self._restart = self.program.encode(input, self.program.input_type, "the input", strictness="whole")
             except QuorateError as error:
                 self.stop(str(error))
             task = asyncio.current_task()
