@@ -44,7 +44,7 @@ OTHER_COMMANDS = [
     "app adopt", "app cordon", "app drain", "app import", "app migrate", "app move",
     "app remove", "app replace-certificate", "app run", "app schema",
     "bench", "check", "console", "delete", "elect",
-    "limits", "lock", "members", "put", "recover", "ring", "secret", "serve", "services", "sim", "snapshot restore",
-    "torture", "transfer", "up",
+    "limits", "lock", "members", "partitions", "put", "recover", "ring", "secret", "serve", "services", "sim",
+    "snapshot restore", "torture", "transfer", "up",
 ]  # fmt: skip
 """These commands and groups print no value of an app, except through the log and the pages."""

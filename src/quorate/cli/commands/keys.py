@@ -201,7 +201,7 @@ def range_(
     """
     if prefix is not None and (start or end):
         raise click.UsageError("invalid range: give either --prefix, or START and END, not both")
-    bounds = {"prefix": prefix} if prefix is not None else {"start": start, "end": end}
+    bounds: dict[str, Any] = {"prefix": prefix} if prefix is not None else {"start": start, "end": end}
     with connect(url) as client:
         if count:
             number = client.count(**bounds, consistency=_consistency(local), timeout=timeout)
