@@ -56,6 +56,22 @@ class RunStatus(msgspec.Struct, frozen=True):
     stage: Stage | None
     enqueued: datetime
 
+    def __post_init__(self) -> None:
+        msgspec.structs.force_setattr(self, "waits", tuple(map(_without_key, self.waits)))
+
+
+def _without_key(wait: str) -> str:
+    """Remove the key or the id of whatever a run calls or awaits, which may be another customer's.
+
+    >>> [_without_key(wait) for wait in ("Account 'ben'.credit", "Room ('a', 7).book", "signal paid", "ship")]
+    ['Account.credit', 'Room.book', 'signal paid', 'ship']
+    """
+    component, space, rest = wait.partition(" ")
+    if not space or component.endswith(":") or wait.startswith(("signal ", "admission to the limit ", "its start at ")):
+        return wait
+    method = rest.rpartition(".")[2]
+    return f"{component}.{method}" if "." in rest and method.isidentifier() else component
+
 
 class RunPage(msgspec.Struct, frozen=True):
     """Some runs of a list. Pass `cursor` to get the next ones; it is null at the end."""

@@ -54,9 +54,9 @@ TYPES: Final = {
     "Indeterminate": (504, "The request may or may not have taken effect"),
 }
 """The status and the title of each type of problem that is not a declared error."""
-_ERRORS_WITH_SHOWN_TEXT: Final = (NoSuchRun, RunEnded, InvalidArgument)
-_ERRORS_WITH_HIDDEN_TEXT: Final = (Canceled, WaitTimeout)
-"""The client does not get the text of these errors. It says why a run ended, and may name other runs."""
+_ERRORS_WITH_SHOWN_TEXT: Final = (RunEnded, InvalidArgument)
+_ERRORS_WITH_HIDDEN_TEXT: Final = (NoSuchRun, Canceled, WaitTimeout)
+"""The client does not get the text of these errors. It may name other runs, or the hosts of an outage."""
 _TEMPORARY_ERRORS: Final = (Overloaded, NotHappened, Indeterminate)
 LOG_PAUSE_SECONDS: Final = 1.0
 """The shortest time between two log lines about an overload or outage with the same class of error."""
@@ -123,7 +123,7 @@ def problem_of(error: Exception, extensions: Extensions) -> HttpProblem:
         return problem
     if isinstance(error, Compacted) and error.first_available is not None:
         return HttpProblem("Compacted", str(error), after=error.first_available - 1)
-    for cls in (*_ERRORS_WITH_SHOWN_TEXT, *_ERRORS_WITH_HIDDEN_TEXT):
+    for cls in (*_ERRORS_WITH_HIDDEN_TEXT, *_ERRORS_WITH_SHOWN_TEXT):  # NoSuchRun is an InvalidArgument
         if isinstance(error, cls):
             return HttpProblem(cls.__name__, str(error) if cls in _ERRORS_WITH_SHOWN_TEXT else "")
     for temporary in _TEMPORARY_ERRORS:
