@@ -117,11 +117,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
             text = 'the tables and the worker are missing: add "quorate.app.django" to INSTALLED_APPS'
             return [checks.Error(text, obj=f'TASKS["{self.alias}"]', id="quorate.E002")]
         # These are only warnings, because an error would also block `migrate`.
-        warnings = [("W004", f"workers {problem}") for problem in import_problems]
-        if any(own.get("retry", 1) is None for own in (self.options, *self.options.get("queues", {}).values())):
-            advice = "write 1 for no retries, or q.Retry(attempts=None) if you mean that"
-            warnings.append(("W003", f'"retry": None repeats a failing task forever: {advice}'))
-        return [checks.Warning(text, obj=f'TASKS["{self.alias}"]', id=f"quorate.{id}") for id, text in warnings]
+        place = f'TASKS["{self.alias}"]'
+        return [checks.Warning(f"workers {problem}", obj=place, id="quorate.W004") for problem in import_problems]
 
 
 @final

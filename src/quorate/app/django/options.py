@@ -80,6 +80,8 @@ def _parse_queue(shared: Mapping[str, Any], own: Mapping[str, Any]) -> QueueOpti
         raise ConfigError(f"invalid process={options.process!r}: expected True or False")
     if "grace" in own and not options.process:
         raise _grace_without_process()
+    if options.retry is None:  # it could mean either
+        raise ConfigError("invalid retry=None: write 1 for no retries, or q.Retry(attempts=None) to retry forever")
     try:
         retry: Any = options.retry
         retry = retry if isinstance(retry, q.Retry) else q.Retry(attempts=retry)

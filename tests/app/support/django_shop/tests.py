@@ -64,7 +64,7 @@ def plan(*arguments):
     """Return the settings of each app that `quorate_worker` would run with these arguments."""
     parser = quorate_worker.Command().create_parser("manage.py", "quorate_worker")
     options = quorate_worker.parse_options(vars(parser.parse_args(arguments)))
-    del options["reload"], options["with_console"]
+    del options["up"], options["reload"], options["with_console"]
     return list(quorate_worker.plan_workers(apply_options(**options)).values())
 
 
@@ -760,10 +760,10 @@ class Settings(SimpleTestCase):
             with self.subTest(options), with_options(**options):
                 self.assert_finds("E001", text)
 
-    def test_check_warns_of_endless_retries(self):
+    def test_check_refuses_ambiguous_retries(self):
         for options in {"retry": None}, {"by_queue": {"default": {"retry": None}}}:
             with with_options(**options):
-                self.assert_finds("W003", "forever")
+                self.assert_finds("E001", "forever")
 
     @only_on_postgres
     def test_worker_runs_no_more_threads_than_its_pool_allows(self):
@@ -811,7 +811,7 @@ class Settings(SimpleTestCase):
 
     def test_worker_has_all_options_of_the_command_quorate_and_its_checks(self):
         text = quorate_worker.Command().create_parser("manage.py", "quorate_worker").format_help()
-        self.assertEqual([one.name for one in run.params if one.opts[0] not in text], ["target", "parent"])
+        self.assertEqual([one.name for one in run.params if one.opts[0] not in text], ["target", "up", "parent"])
         for options, error in [
             ({"workers": 0}, "'--workers': 0 is not in the range"),
             ({"stop_seconds": "soon"}, "'soon' is not a valid duration"),
