@@ -24,6 +24,7 @@ from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.functions import now
 from quorate.app.model.resources import Resources
 from quorate.app.tasks.intake.enqueuing import Enqueuer
+from quorate.app.tasks.intake.rows import IncomingRow, Rows, task_of
 from quorate.app.tasks.task import Task, TaskHandle
 from quorate.app.workflows.handle import WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
@@ -135,15 +136,21 @@ class Database:
             raise InvalidArgument(
                 f"cannot send to {method!r}: expected a method that the app {self._app.name} declares"
             )
-        if len(data) > ARGUMENTS_BYTES_MAX:
-            raise LimitExceeded(
-                f"{message.component}.{message.method}(): arguments of {len(data)} bytes are too long: at most "
-                f"{ARGUMENTS_BYTES_MAX} bytes fit into a row; store the data elsewhere and pass a reference to it"
-            )
+        _check_size(message)
         sent_at, headers = now().timestamp(), self._app.extensions.outgoing_headers()
         if definition.is_workflow and message.method == "start_with":
             data = _with_send_time(sent_at, data)
         return sql_connection, msgspec.structs.replace(message, arguments=data, sent_at=sent_at, headers=headers)
+
+    def _insert_enqueued(self, connection: Any, enqueued: Rows) -> None:
+        """Insert the rows of ``enqueue`` on a sync connection, as if each start had been sent."""
+        sql, sent_at = connection_of(connection), now().timestamp()
+        for name, value in enqueued:
+            row = msgspec.msgpack.decode(value, type=IncomingRow)
+            fields = "", task_of(name), row.id.encode(), "", "start_with", row.arguments, sent_at, row.headers
+            _check_size(message := StoredMessage(*fields, signature=row.signature))
+            with tables.explaining_missing_tables(self.name):
+                sql.run_sync(rows.insert(self._owner, message))
 
     def _capture(self, message: StoredMessage) -> WorkflowHandle[Any, Any] | None:
         """Inside ``capture()``, record a message that starts a task, and return its handle. Otherwise return None."""
@@ -201,6 +208,14 @@ class Database:
 
     def __repr__(self) -> str:
         return f"<Database {self.name}>"
+
+
+def _check_size(message: StoredMessage) -> None:
+    if (size := len(message.arguments)) > ARGUMENTS_BYTES_MAX:
+        raise LimitExceeded(
+            f"{message.component}.{message.method}(): arguments of {size} bytes are too long: at most "
+            f"{ARGUMENTS_BYTES_MAX} bytes fit into a row; store the data elsewhere and pass a reference to it"
+        )
 
 
 def _with_send_time(moment: float, data: bytes) -> bytes:

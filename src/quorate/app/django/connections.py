@@ -48,12 +48,14 @@ def database(app: App, alias: str = "default") -> Database:
 
     This calls :meth:`~quorate.app.App.database` with the name ``alias``, and workers need not provide a resource for
     it. Django's broken or expired connections are closed before and after each call of the app's sync (plain
-    ``def``) functions, as they are for a web request.
+    ``def``) functions, as they are for a web request. Inside ``atomic()``, the ``enqueue`` of the app's tasks is part
+    of the transaction.
 
     Raises ConfigError if the app has a database of that name.
     """
     declared = app.database(alias)
     declared.own_pool = functools.partial(_usable_alias, alias)
+    app._enqueuer.outboxes[alias] = declared._insert_enqueued
     manage_connections(app)
     return declared
 

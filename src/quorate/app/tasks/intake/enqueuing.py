@@ -45,7 +45,10 @@ from quorate.errors import (
 )
 from quorate.recipes.context import TaskRunner, ThreadRunner
 
-__all__ = ["Destination", "Enqueuer", "Enqueuing", "Recorder", "enqueue_through", "store_with_client", "url_finders"]
+__all__ = [
+    "Destination", "Enqueuer", "Enqueuing", "Recorder", "enqueue_through", "store_with_client", "transaction_hooks",
+    "url_finders",
+]  # fmt: skip
 
 BATCH_ROWS: Final = 1016
 BATCH_BYTES: Final = 1 << 20
@@ -60,6 +63,8 @@ _workers: Final[dict[tuple[str, int], Destination]] = {}
 _loop_runners: Final[dict[asyncio.AbstractEventLoop, TaskRunner]] = {}
 url_finders: Final[set[Callable[[str], str | None]]] = set()
 """Functions of frameworks that take the name of an app, and return its URL if their settings have it."""
+transaction_hooks: Final[set[Callable[[Enqueuer, Rows], bool]]] = set()
+"""Functions of frameworks that store rows in the calling thread's transaction, and return False if it has none."""
 
 
 class Destination(Protocol):
@@ -117,6 +122,8 @@ class Enqueuer:
         """Keeps the order of the rows that this process writes within one tick of its clock."""
         self.substitute: Destination | None = None
         """The destination that receives the rows instead of the cluster, inside ``capture()`` or ``run_inline()``."""
+        self.outboxes: Final[dict[str, Callable[[Any, Rows], None]]] = {}
+        """For each declared database of Django, by alias: inserts rows on one of its connections."""
         self._connections = connections
         self._namespace = f".quorate/app/{app}/"
 
@@ -232,6 +239,8 @@ class Enqueuing:
             if asyncio._get_running_loop() is not None:
                 raise ConfigError(f"{self._task}.enqueue() cannot wait for this key's commits here: await aenqueue()")
             wait(resolve(barrier()))
+        if transaction_hooks and any(store(self._enqueuer, self._rows) for store in transaction_hooks):
+            return
         if (outage_wait := begin_blocking_wait(self._timeout)) is None:
             self._write(self._timeout)
         else:
