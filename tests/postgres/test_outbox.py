@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import logging
 
 import pytest
 import sqlalchemy
@@ -180,7 +179,7 @@ async def test_rows_of_an_absent_component_are_not_read_whatever_the_statistics_
 
 
 @in_event_loop
-async def test_tables_are_closed_to_public_roles_and_a_worker_warns_if_they_are_not(request, postgres, caplog):
+async def test_tables_are_closed_to_public_roles_and_a_worker_refuses_them_if_they_are_not(request, postgres):
     shop = create_shop()
     may_insert = "SELECT has_table_privilege('anon', 'quorate_outbox', 'INSERT')"
     postgres.sql("DO $$ BEGIN CREATE ROLE anon; EXCEPTION WHEN duplicate_object THEN END $$")
@@ -188,12 +187,12 @@ async def test_tables_are_closed_to_public_roles_and_a_worker_warns_if_they_are_
         await team.execute("ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO anon, PUBLIC")
         await shop.database.create_tables(team.pool)
         assert await team.execute(may_insert) == [(False,)]
-        for grant, warning in ("SELECT 1", ""), ("GRANT INSERT ON quorate_outbox TO anon", "are open to anon"):
-            await team.execute(grant)
-            with caplog.at_level(logging.WARNING, "quorate.app"):
-                async with run_app(shop.app, provide={"db": team.pool}):
-                    assert warning in caplog.text if warning else not caplog.text
-        await team.execute(caplog.text.partition("owner run: ")[2].partition(";")[0])
+        await team.execute("GRANT INSERT ON quorate_outbox TO anon")
+        with pytest.raises(ConfigError, match="are open to anon") as refusal:
+            await run_app(shop.app, provide={"db": team.pool}).__aenter__()
+        await team.execute(str(refusal.value).partition("owner run: ")[2].partition(";")[0])
+        async with run_app(shop.app, provide={"db": team.pool}):
+            pass
         assert await team.execute(may_insert) == [(False,)]
 
 

@@ -138,6 +138,21 @@ def test_worker_of_a_copy_refuses_the_store_of_the_original(deployment, postgres
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("deployment", [copying.dump], indirect=True)
+def test_worker_of_a_copy_refuses_the_store_of_an_original_without_ports(deployment, postgres):
+    (url, copy), (app, account), store = deployment, make_app(), postgres.store_url()
+
+    async def main():
+        async with app.run(url, store=store, listen="none"), make_app()[0].run(url, store=store, listen="none"):
+            await account("anna").deposit(100)
+            copied = await asyncio.to_thread(copy)
+            with pytest.raises(ConfigError, match="another copy of the app ledger, whose worker runs without a port"):
+                await asyncio.to_thread(deposit, copied, store)
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("deployment", [copying.dump, copying.node_backup], indirect=True)
 def test_commands_of_a_copy_refuse_the_store_of_the_original(deployment, postgres, tmp_path):
     (url, copy), (app, account) = deployment, make_app()

@@ -37,7 +37,7 @@ async def ledger_of(team):
 
 
 async def marks_of(team):
-    return await team.execute("SELECT workflow FROM quorate_marks")
+    return await team.execute("SELECT workflow FROM quorate_marks WHERE workflow <> ''")
 
 
 async def status_of(run):

@@ -52,6 +52,7 @@ from quorate.app.tasks.slots import follow_stored_slots
 from quorate.app.transport.peers import Peers
 from quorate.app.transport.tokens import Prover
 from quorate.app.worker.components import WorkerComponents
+from quorate.app.worker.databases import DatabaseChecks
 from quorate.app.worker.features import open_databases, open_incoming_tasks, open_jobs, open_limits
 from quorate.app.worker.grants import advising_whole_prefix
 from quorate.app.worker.joining import describe_worker, join, new_membership
@@ -239,6 +240,8 @@ class Running:
         if self.engine is not None and self.on_engine is not None:
             self.on_engine(self)
         components.check()
+        database_checks = DatabaseChecks(setup, components, self.databases, is_test=self.used is not None)
+        await database_checks.run()
 
         # 2. Connections from other processes. They stay open until the worker has left the app.
         self.monitor = new_monitor(setup, self.host, self.limit_clients, self.databases, self.incoming)
@@ -251,7 +254,9 @@ class Running:
         # 3. Membership. Its stop hands the slots over and waits for attempts, for which it needs all of the above.
         await convert_old_data(setup, binding)
         worker = describe_worker(setup, listener, runs, self.scheduler)
-        self.membership = await new_membership(setup, worker, binding, components, listener, runs, self.indexes)
+        self.membership = await new_membership(
+            setup, worker, binding, components, listener, runs, self.indexes, database_checks
+        )
         await join(setup, self.membership, listener, runs)
         components.start(self.membership, self.limit_clients)
         publish_problems(components, self.membership)

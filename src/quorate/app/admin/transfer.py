@@ -24,7 +24,7 @@ from quorate.app.common.entropy import random_id
 from quorate.app.core._core import slot_of
 from quorate.app.core.records.slots import Declaration
 from quorate.app.placement.copies import check_store_owner, check_store_workers
-from quorate.app.placement.table import PAUSES
+from quorate.app.placement.table import DATABASES, PAUSES
 from quorate.app.state.store import BulkStore, Row
 from quorate.app.stores.binding import CLUSTER, StoreRecord
 from quorate.errors import ConfigError, InvalidArgument, Rejected, Unsupported
@@ -185,6 +185,16 @@ class Transfer:
             )
         app.gets_old_data = True  # the database does not say whether its conversion has finished
         await self._bind("adopt", target, catalog, registration, None)
+
+    async def forget_database(self, target: Place, name: str) -> None:
+        """Let the next worker pair the app with its database of this name; see ``database/pairing.py``."""
+        client = target.app.client
+        known = [row.key.decode().removeprefix(DATABASES) for row in await client.range(prefix=DATABASES)]
+        if name not in known:
+            raise InvalidArgument(
+                f"the app {target.app.name} has no database {name!r}; expected one of {listed(known)}"
+            )
+        await client.delete(DATABASES + name)
 
     async def _find_adoptable(self, target: Place, catalog: Catalog) -> Registration:
         app, registration = target.app, await catalog.find()
@@ -371,8 +381,8 @@ async def _copy_incoming(source: BulkStore | Archive, origin: StoppedApp | None,
 
 
 async def _move_queues(origin: StoppedApp, target: StoppedApp) -> int:
-    """Copy the pauses of queues and the enqueued tasks of an app that has left. Return the number of tasks."""
-    for row in await origin.client.range(prefix=PAUSES):
+    """Copy the pauses, the ids of databases and the enqueued tasks of an app. Return the number of tasks."""
+    for row in [*await origin.client.range(prefix=PAUSES), *await origin.client.range(prefix=DATABASES)]:
         await target.client.put(row.key, row.value)
     await origin.refuse_tasks()
     return sum([await restore_incoming(target.client, rows) async for rows in dump_incoming(origin.client)])

@@ -11,5 +11,6 @@
     selection.py  chooses the rows that are relayed next, so that a blocked receiver delays no other
     relay.py      the singleton that turns rows into messages, exactly once
     marks.py      a step's transaction, and the row in quorate_marks that keeps the step from committing twice
+    pairing.py    refuses a worker whose database is not that of its app
     database.py   the public class, which turns the arguments of ``send`` into a row
 """

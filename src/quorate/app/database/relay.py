@@ -23,7 +23,8 @@ from quorate.app.database import tables
 from quorate.app.database.breaker import Breaker
 from quorate.app.database.drivers import Script, SqlPool
 from quorate.app.database.marks import DatabaseMarks
-from quorate.app.database.rows import FORMAT, OutboxRow, OutboxTable, RowId, app_column_value, decode_message
+from quorate.app.database.pairing import read_place
+from quorate.app.database.rows import BAIT, FORMAT, OutboxRow, OutboxTable, RowId, app_column_value, decode_message
 from quorate.app.database.selection import PAGE_ROWS, RowSelection
 from quorate.app.delivery.outbox import Outbox
 from quorate.app.delivery.relay import COMMIT_BYTES, OVERHEAD_BYTES_MAX, STOP_SECONDS, Relay, Round
@@ -187,8 +188,12 @@ class Databases:
         except Exception as error:  # each driver has its own exception classes
             raise Unreachable(first_line(f"{type(error).__name__}: {error}")) from None
         finally:
-            if name in self._threads and name not in self.relays:
-                self._threads[name].submit(pool.release)  # or else Django would keep a connection in every worker
+            self.release(name)
+
+    def release(self, name: str) -> None:
+        """Close a connection that only a relay would need again, or else Django would keep one in every worker."""
+        if name in self._threads and name not in self.relays:
+            self._threads[name].submit(self.pools[name].release)
 
     async def needs_mark(self, mark: StepMark) -> bool:
         """Ask a run whether it still needs a step's row in ``quorate_marks``.
@@ -279,6 +284,11 @@ class OutboxRelay(Relay):
         return msgspec.msgpack.decode(entries[0].value or b"", type=StoredMessage).arguments if entries else None
 
     @read
+    async def place(self) -> str:
+        """Return the place of the database; see ``pairing.py``."""
+        return await self.databases.run(self._name, read_place(self._pool.dialect))
+
+    @read
     async def last_rows(self) -> dict[str, int]:
         """Return the number of the last row of each component that has any."""
         return await self.databases.run(self._name, self._table.confirmed(self._table.last_rows()))
@@ -314,7 +324,7 @@ class OutboxRelay(Relay):
     async def _relay_next_rows(self) -> RowSelection | None:
         databases, store, to_delete = self.databases, self._key.slot.storage.store, self._undeleted
         if not self._has_checked_rights:
-            await databases.run(self._name, tables.warn_of_public_rights(self._pool.dialect, self._name))
+            await databases.run(self._name, tables.refuse_public_rights(self._pool.dialect, self._name))
             self._has_checked_rights = True
         # If the previous round failed, delete all settled rows again, in case their deletion did not take effect.
         relayed_ids: list[Any] = RelayState.of(self._key.committed).settled
@@ -356,6 +366,8 @@ class OutboxRelay(Relay):
         if to_delete:
             yield from self._table.delete(to_delete)
         yield from selection.select()
+        if selection.obstacles.pop(BAIT, None):
+            yield from self._table.delete_baits()
         # Read the deleted rows too, to check that they are gone. A row-level security policy or a trigger can prevent a
         # deletion without an error.
         rows = [*to_delete, *selection.rows.values()]

@@ -22,7 +22,9 @@ from quorate.app.health.status import WorkCount
 from quorate.postgres.sql import COMMIT_OPTIONS, HAS_STANDBY
 
 __all__ = [
+    "BAIT",
     "FORMAT",
+    "INSERT",
     "OutboxRow",
     "OutboxTable",
     "RowId",
@@ -35,6 +37,8 @@ __all__ = [
 
 FORMAT: Final = 1
 """The version of a row's layout, which is stored in the column ``format``."""
+BAIT: Final = "."
+"""Stands for the component of a row that only tests whether a relay runs; see ``pairing.py``."""
 COUNTED_MAX: Final = 100_000
 """Counting the rows of one component stops at this number."""
 
@@ -44,7 +48,7 @@ RowId: TypeAlias = tuple[int, int]
 decode_message: Final = msgspec.msgpack.Decoder(tuple[bytes, dict[str, str] | None, bytes]).decode
 """Decodes the column ``message`` into the arguments (still encoded), the headers and the method's signature."""
 
-_INSERT: Final = """INSERT INTO quorate_outbox (id, app, component, receiver, method, sent_at, format, message)
+INSERT: Final = """INSERT INTO quorate_outbox (id, app, component, receiver, method, sent_at, format, message)
     VALUES (?, ?, ?, ?, ?, ?, ?, ?)"""
 
 # The planner settings force the use of indexes, because a plan made for an empty table may still be in use when the
@@ -110,7 +114,7 @@ def insert(app: str, message: StoredMessage) -> Script[None]:
     """Add the row for a message. ``app`` is from :func:`app_column_value`."""
     receiver = message.place.encode() or message.key
     data = OpaqueBytes(msgspec.msgpack.encode((message.arguments, message.headers, message.signature)))
-    yield _INSERT, random_bits(63), app, message.component, receiver, message.method, message.sent_at, FORMAT, data
+    yield INSERT, random_bits(63), app, message.component, receiver, message.method, message.sent_at, FORMAT, data
 
 
 def first_message(app: str, component: str, key: bytes) -> Script[bytes | None]:
@@ -192,6 +196,10 @@ class OutboxTable(NamedTuple):
         numbers, ids = (",".join(map(str, column)) for column in zip(*rows, strict=True))
         in_list = _IN_LIST[self.dialect]
         yield f"DELETE FROM quorate_outbox WHERE number {in_list} AND id {in_list}", numbers, ids
+
+    def delete_baits(self) -> Script[bool]:
+        """Delete the rows for ``BAIT``, and return whether there were any."""
+        return bool((yield f"DELETE {_FROM_APP_ROWS} AND component = ? RETURNING 1", self.app, BAIT))
 
     def last_rows(self) -> Script[dict[str, int]]:
         """Return the highest number of each component that has rows."""

@@ -6,7 +6,6 @@ Their names are not qualified with a schema, so the connection's ``search_path``
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -15,7 +14,15 @@ from quorate.app.database.errors import MISSING_TABLE, sqlstate
 from quorate.errors import ConfigError
 from quorate.postgres.rights import without_public_rights
 
-__all__ = ["INDEX_CONDITION", "create", "declare", "explaining_missing_tables", "statements", "warn_of_public_rights"]
+__all__ = [
+    "INDEX_CONDITION",
+    "MissingTables",
+    "create",
+    "declare",
+    "explaining_missing_tables",
+    "refuse_public_rights",
+    "statements",
+]
 
 COLUMNS: Final = {
     "quorate_outbox": {
@@ -58,7 +65,9 @@ _PUBLIC_ROLES_WITH_RIGHTS: Final = f"""SELECT DISTINCT role FROM {_PUBLIC_ROLES}
     WHERE has_any_column_privilege(role, to_regclass(name), 'SELECT, INSERT, UPDATE')
         OR has_table_privilege(role, to_regclass(name), 'DELETE, TRUNCATE')"""
 
-_log = logging.getLogger("quorate.app")
+
+class MissingTables(ConfigError):
+    """The database lacks Quorate's tables."""
 
 
 def statements(dialect: Dialect) -> list[str]:
@@ -87,15 +96,22 @@ def create(dialect: Dialect) -> Script[None]:
         yield (text,)
 
 
-def warn_of_public_rights(dialect: Dialect, database: str) -> Script[None]:
-    """Log a warning if ``PUBLIC``, ``anon`` or ``authenticated`` has rights on the tables."""
+def refuse_public_rights(dialect: Dialect, database: str) -> Script[None]:
+    """Raise ConfigError if ``PUBLIC``, ``anon`` or ``authenticated`` has rights on the tables."""
     if dialect == "postgresql" and (rows := (yield (_PUBLIC_ROLES_WITH_RIGHTS,))):
         roles = ", ".join(sorted(row[0] for row in rows)).replace("public", "PUBLIC")
-        _log.warning(
-            "Quorate's tables in the database %s are open to %s, and the right to insert is the right to call the app. "
-            "Have their owner run: REVOKE ALL ON %s FROM %s;",
-            database, roles, ", ".join(COLUMNS), roles,
-        )  # fmt: skip
+        raise ConfigError(
+            f"Quorate's tables in the database {database} are open to {roles}, and the right to insert is the right to "
+            f"call the app. Check the rows of quorate_outbox, and have its owner run: REVOKE ALL ON "
+            f"{', '.join(COLUMNS)} FROM {roles};"
+        )
+
+
+def _revoke_after_create(table: Any, connection: Any, **_: object) -> None:
+    import sqlalchemy as sa
+
+    if table.name in COLUMNS and connection.dialect.name == "postgresql":
+        connection.execute(sa.DDL(_REVOKE).against(table))  # type: ignore[no-untyped-call]
 
 
 def declare(metadata: Any) -> list[Any]:
@@ -121,8 +137,9 @@ def declare(metadata: Any) -> list[Any]:
         ]  # fmt: skip
         indexes = [sa.Index(index, *names, **where) for index, (table, names) in INDEXES.items() if table == name]
         tables_by_name[name] = sa.Table(name, metadata, *columns, *indexes)
-        revoke = sa.DDL(_REVOKE)  # type: ignore[no-untyped-call]
-        sa.event.listen(tables_by_name[name], "after_create", revoke.execute_if(dialect="postgresql"))
+    # Listen on the class, because a revision of Alembic creates its own objects for these tables.
+    if not sa.event.contains(sa.Table, "after_create", _revoke_after_create):
+        sa.event.listen(sa.Table, "after_create", _revoke_after_create)
     return [tables_by_name[name] for name in COLUMNS]
 
 
@@ -134,7 +151,7 @@ def explaining_missing_tables(database: str) -> Iterator[None]:
     except Exception as error:
         if sqlstate(error) != MISSING_TABLE:
             raise
-        raise ConfigError(
+        raise MissingTables(
             f"the database {database} lacks Quorate's tables: run the SQL that `quorate app schema MODULE:APP` prints, "
             "call create_tables(pool), declare them for Alembic with tables(metadata), or in Django add "
             f"quorate.app.django to INSTALLED_APPS and run `manage.py migrate --database {database}`"

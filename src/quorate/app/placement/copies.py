@@ -3,13 +3,16 @@
 A separate database cannot refuse a copy of its cluster by id, because a restored cluster has the same id, and must be
 able to keep using the database. So the database lists the workers that use it. A starting worker, or a command that
 changes the database, first checks the stamp of a listed worker. If none answers, the original counts as gone.
+
+A worker without a port cannot be asked, so it renews its entry often while it has a session. If a cluster does not know
+such a worker, that cluster is a copy.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Final, NamedTuple, final
 
 import msgspec
@@ -17,7 +20,9 @@ import msgspec
 from quorate.aio import Client
 from quorate.app.core._core import Deadlines
 from quorate.app.core.records.processes import process_id
-from quorate.app.placement.table import CERTIFICATES, SECRET, STAMPS, Table
+from quorate.app.core.records.routes import NO_ADDRESS
+from quorate.app.placement.table import CERTIFICATES, SECRET, STAMPS, Table, decode_worker
+from quorate.app.placement.watcher import read_rows_of_live_workers, read_workers
 from quorate.app.placement.writers import Writers
 from quorate.app.stores.binding import Binding, StoreRecord, postgres_of
 from quorate.app.transport.encryption import Encryption
@@ -34,7 +39,9 @@ __all__ = ["ClusterStamps", "ListedWorker", "check_store_owner", "check_store_wo
 RENEW_SECONDS: Final = 60.0
 ENTRY_TTL_SECONDS: Final = 3 * RENEW_SECONDS
 """How long the database lists a worker that was killed."""
+PORTLESS_RENEW_SECONDS: Final = 3.0
 CHECKED_WORKERS_MAX: Final = 8
+ENTRIES_MAX: Final = 10_000
 RENEWAL_WAIT_SECONDS: Final = 3.0
 """How long a caller waits for a worker without stamps to renew its session, which shows that it uses this cluster."""
 
@@ -83,7 +90,9 @@ class ListedWorker(NamedTuple):
 
 
 @contextlib.asynccontextmanager
-async def keep_listed_in_store(binding: Binding, worker: ListedWorker) -> AsyncIterator[None]:
+async def keep_listed_in_store(
+    binding: Binding, worker: ListedWorker, has_session: Callable[[], bool]
+) -> AsyncIterator[None]:
     """Keep a worker listed in its database during the block, if the database is separate from the cluster.
 
     An outage only delays the entry.
@@ -99,8 +108,9 @@ async def keep_listed_in_store(binding: Binding, worker: ListedWorker) -> AsyncI
 
     async def renew() -> None:
         while True:
-            await asyncio.sleep(RENEW_SECONDS)
-            await add()
+            await asyncio.sleep(PORTLESS_RENEW_SECONDS if worker.address == NO_ADDRESS else RENEW_SECONDS)
+            if worker.address != NO_ADDRESS or has_session():
+                await add()
 
     await add()
     renewing = asyncio.get_running_loop().create_task(renew(), name="quorate.app store worker")
@@ -136,6 +146,8 @@ async def check_store_workers(client: Client, catalog: Catalog) -> None:
 
 async def _uses_this_cluster(client: Client, catalog: Catalog, worker: ListedWorker) -> bool:
     """Return True for a worker of this cluster, and False if it is gone. Otherwise raise ConfigError."""
+    if worker.address == NO_ADDRESS:
+        return await _renews_in_this_cluster(client, catalog, worker)
     secret = await client.get(SECRET)
     certificates = [row.value for row in await client.range(prefix=CERTIFICATES)] if worker.is_encrypted else []
     if secret is None:
@@ -159,7 +171,26 @@ async def _uses_this_cluster(client: Client, catalog: Catalog, worker: ListedWor
             return True
         finally:
             await peers.close()
-    raise ConfigError(
-        f"the store {catalog.shown} belongs to another copy of the app {catalog.app}, whose worker runs at "
-        f"{worker.address}: give this cluster its own copy of the database, or stop those workers if it replaces theirs"
+    raise _other_copy(catalog, f"at {worker.address}")
+
+
+async def _renews_in_this_cluster(client: Client, catalog: Catalog, worker: ListedWorker) -> bool:
+    """Like :func:`_uses_this_cluster`, for a worker without a port."""
+    entry, seconds = msgspec.msgpack.encode(worker), 2 * PORTLESS_RENEW_SECONDS
+    if entry not in await catalog.list_workers(seconds, ENTRIES_MAX):
+        return False
+    if any(decode_worker(row.value).id == process_id(worker.id) for row in await read_rows_of_live_workers(client)):
+        return True
+    await asyncio.sleep(seconds)  # it may have been killed, or be about to join
+    if entry not in await catalog.list_workers(seconds, ENTRIES_MAX):
+        return False
+    if any(one.id == process_id(worker.id) for one in await read_workers(client)):
+        return True
+    raise _other_copy(catalog, "without a port")
+
+
+def _other_copy(catalog: Catalog, place: str) -> ConfigError:
+    return ConfigError(
+        f"the store {catalog.shown} belongs to another copy of the app {catalog.app}, whose worker runs {place}: give "
+        "this cluster its own copy of the database, or stop those workers if it replaces theirs"
     )

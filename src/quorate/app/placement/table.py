@@ -53,6 +53,9 @@ SCANS: Final = "scans/"
 STAMPS: Final = "stamps/"
 """The prefix of the rows ``stamps/<worker>``, outside the table and owned by sessions; see ``copies.py``."""
 
+DATABASES: Final = "databases/"
+"""The prefix of the rows ``databases/<name>``, outside the table; see ``database/pairing.py``."""
+
 WRITERS: Final = "writers/"
 """The prefix of the rows ``writers/<number>``, outside the table; see ``writers.py``."""
 SMALL_FLEET_WORKERS: Final = 16

@@ -7,6 +7,7 @@
     storage.py     the app's store, and the conversion of old data
     components.py  the host of components, with their messages and reminders
     features.py    jobs, the app's databases, incoming tasks and limits
+    databases.py   checks that those databases are the app's, and closed to the public
     runs.py        workflows, tasks, and their child processes
     monitoring.py  health checks and metrics
     listener.py    the port or tunnel through which calls arrive

@@ -19,6 +19,7 @@ from quorate.app.placement.own_process import OwnProcess
 from quorate.app.placement.table import Worker
 from quorate.app.stores.binding import Binding
 from quorate.app.worker.components import WorkerComponents
+from quorate.app.worker.databases import DatabaseChecks
 from quorate.app.worker.listener import WorkerListener
 from quorate.app.worker.runs import WorkerRuns
 from quorate.app.worker.setup import WorkerSetup
@@ -59,6 +60,7 @@ async def new_membership(
     listener: WorkerListener,
     runs: WorkerRuns,
     indexes: IndexWriter,
+    databases: DatabaseChecks,
 ) -> Membership:
     """List the worker in the app's store, and return its membership, which has not started yet."""
 
@@ -66,8 +68,12 @@ async def new_membership(
         runs.detached.lose_session()
         return components.poison.testify(worker, was_blocked=listener.watchdog.was_blocked())
 
+    async def check() -> None:
+        databases.raise_refusal()
+        await indexes.join()
+
     listed_worker = ListedWorker(listener.stamper.id, worker.address, worker.encrypted)
-    await setup.stack.enter_async_context(keep_listed_in_store(binding, listed_worker))
+    await setup.stack.enter_async_context(keep_listed_in_store(binding, listed_worker, components.host.is_alive))
     ttl, frozen_seconds, own_process = setup.ttl, setup.options.frozen_seconds, None
     if worker.process:
         machine = listener.signs.machine
@@ -83,12 +89,13 @@ async def new_membership(
         ttl=ttl,
         hand_over=setup.caller.hand_over,
         pause=FailoverPause(setup.client, setup.watcher, setup.definitions, may_skip=frozen_seconds > 0),
-        check=indexes.join,
+        check=check,
         on_lost=on_lost,
         work=runs.unfinished,
         process=own_process,
     )
     binding.on_went_back(functools.partial(indexes.went_back, membership.rejoin))
+    databases.repeat_undecided(membership.rejoin)
     return membership
 
 

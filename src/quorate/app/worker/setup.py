@@ -50,6 +50,7 @@ class Blueprint(Protocol):
     databases: dict[str, Database]
     lifespans: list[Lifespan]
     _declarer: Declarer
+    _is_django: bool
     _schedules: Schedules | None
     _running: list[Any]
 

@@ -122,16 +122,21 @@ def migrate(
 @click.option("--replace", is_flag=True, help="Abandon another store that APP has used in this cluster.")
 @click.option("--renamed", is_flag=True, help="Make the functions of a renamed schema use its new name.")
 @click.option("--leave-enqueued", is_flag=True, help="Go on without the tasks that wait in the previous cluster.")
+@click.option("--database", metavar="NAME", help="Instead, let workers use a replacement of this app.database().")
 @client_options
 def adopt(
-    name: str, store: str, replace: bool, renamed: bool, leave_enqueued: bool, url: str | None, timeout: float,
-    as_json: bool,
+    name: str, store: str, replace: bool, renamed: bool, leave_enqueued: bool, database: str | None, url: str | None,
+    timeout: float, as_json: bool,
 ) -> None:  # fmt: skip
     """Bind the database of APP to this cluster.
 
     Use it after the previous cluster was lost, to go on with a restored copy of the database, or to abandon a
     `migrate --to-url`. Stop all workers first: the database refuses them afterwards. Nothing is copied.
     """
+    if database is not None:
+        _run(lambda transfer, target: transfer.forget_database(target, database), name, url, store, timeout, {}, False)
+        report_done(as_json, f"the database {database} of the next worker now belongs to {name}")
+        return
 
     async def work(transfer: Transfer, target: Place) -> None:
         await transfer.adopt(target, is_renamed=renamed, may_leave_tasks=leave_enqueued)
