@@ -112,10 +112,10 @@ async def bank():
 
 
 @in_event_loop
-async def test_link_to_a_read_may_call_as_before():
+async def test_link_to_a_read_cannot_call():
     async with bank() as (_, web):
-        assert (await web.get("/Teller/t/look?action=call", headers=LINK)).status_code == 200
-        assert await Account.at("a").balance() != 0
+        assert problem(await web.get("/Teller/t/look?action=call", headers=LINK)) == (403, "Forbidden")
+        assert (await web.get("/Teller/t/look?action=nothing", headers=LINK)).json() == 0
 
 
 @in_event_loop

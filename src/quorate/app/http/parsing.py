@@ -144,7 +144,7 @@ class RequestParser:
             last = headers.get("Last-Event-ID")
             after = _parse_number(last or query.get("after", ()), "Last-Event-ID" if last else "after", 2**53 - 1)
         is_link = is_safe and "cross-site" in headers.get("Sec-Fetch-Site", ()) and "Origin" not in headers
-        may_only_read = is_link and operation.action == "stream"
+        may_only_read = is_link and operation.action in ("read", "stream")
         return ParsedRequest(call, request, self._idempotency_key(headers), wait, after, may_only_read)
 
     def _key(self, scope: Scope, query: Fields) -> Any:
