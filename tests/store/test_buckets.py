@@ -71,7 +71,7 @@ def test_rows_expire_when_their_buckets_are_full_and_not_before(limiter):
 
 
 def test_holdings_take_room_and_at_most_a_quarter(limiter):
-    assert [limiter.take(holder=holder, wanted=100).held for holder in range(1, 6)] == [12, 8, 5, 0, 0]
+    assert [limiter.take(holder=holder, wanted=100).held for holder in range(1, 6)] == [12, 12, 1, 0, 0]
     limiter.wait(4)
     assert limiter.take().left == 75
     assert limiter.take(holder=1, kept=2, spent=3) == (0, 0, 2, 82)

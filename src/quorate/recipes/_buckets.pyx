@@ -34,16 +34,19 @@ cdef enum:
     EVICTION_STEPS = 16
     COSTS_PER_REQUEST = 4096
 
-cdef double HOLD_MIN = 3.0        # seconds for which tokens are held after a key's last hit,
-cdef double HOLD_PAUSES = 6.0     # or so many of its longer pauses between hits,
+cdef double HOLD_MIN = 4.0        # seconds for which tokens are held,
+cdef double HOLD_PAUSES = 8.0     # or so many of a key's longer pauses between hits,
 cdef double HOLD_MAX = 300.0      # but at most so long
 cdef double RETURN_SECONDS = 3.0  # the store waits that much longer for the return of unspent tokens
 cdef double CLOCK_MARGIN = 0.9    # for clocks that run at different speeds, as for sessions
-cdef double AHEAD_SECONDS = 3.0   # a process wants the tokens of so much time
-cdef double REPORT_SECONDS = 1.0  # how long spent tokens may wait for a request
+cdef double AHEAD_SECONDS = 3.0   # a process wants the tokens of so much time,
+cdef double AHEAD_HITS = 12.0     # or of so many hits
+cdef double LEAD_SECONDS = 0.02   # it asks at once if its tokens last no longer
+cdef double LAZY_SECONDS = 1.0    # how long other refills and returns wait for a request
 cdef double ALARM_MAX = 10.0      # an alarm that was replaced takes memory until it is due
 cdef double QUIET_MAX = 0.25      # how long a flooded key may gather tokens between two requests,
-cdef double QUIET_SHARE = 0.125   # up to this part of the burst
+cdef double QUIET_SHARE = 0.125   # up to this part of the burst,
+cdef double QUIET_MEMORY = 2.0    # until no hit was refused for so long
 
 IDLE_SECONDS = HOLD_MAX
 
@@ -87,12 +90,11 @@ cdef class Bucket:
     cdef uint64_t holder
     # The holding
     cdef uint64_t tokens, spent
-    cdef double deadline, spent_at
+    cdef double hold, deadline, spent_at
     # The last answer: the tokens that others could take, and when it arrived
     cdef double left, known_at
     # A flood: no request before `quiet_until`
-    cdef double quiet_seconds, quiet_until
-    cdef bint was_refused
+    cdef double refused_at, quiet_seconds, quiet_until
     # The demand: seconds per token, the longer pauses between hits, and the tokens of all hits
     cdef double hit_at, gap, pause, demand, last_cost
     cdef bint was_hit  # since the last request
@@ -149,6 +151,7 @@ cdef class Buckets:
     cdef public bint is_paused  # no request is sent
     cdef double due_at    # when the queued buckets need a request
     cdef double alarm_at
+    cdef double woken_at  # when an alarm without a delay was set, until it is taken
     cdef double used_at
 
     def __init__(self, double rate, uint64_t burst, Py_ssize_t taken_bytes, set_alarm, clock=None):
@@ -158,6 +161,7 @@ cdef class Buckets:
         self.buckets, self.by_age, self.urgent, self.queued, self.timed = {}, deque(), deque(), deque(), []
         self.parts = []
         self.due_at = self.alarm_at = INFINITY
+        self.woken_at = -INFINITY
         self.used_at = self.now()
 
     cdef inline double now(self) except? -1:
@@ -188,7 +192,7 @@ cdef class Buckets:
                 verdict = self.decide(bucket, tokens, now)
                 alarm_seconds = self.needed_alarm(self.due_at, now)
         if alarm_seconds < INFINITY:
-            self.set_alarm(alarm_seconds, self.alarm)
+            self.set_alarm(alarm_seconds, self.alarm if alarm_seconds else 0)
         return verdict
 
     cdef Verdict decide(self, Bucket bucket, uint64_t cost, double now):
@@ -205,7 +209,7 @@ cdef class Buckets:
         seconds = max(self.time_for(bucket, <double> cost - bucket.tokens), bucket.quiet_until) - now
         if seconds <= 0:
             return None
-        bucket.was_refused = True
+        bucket.refused_at = now
         return new_verdict(False, min(self.estimate(bucket, now), <double> (cost - 1)), seconds)
 
     cdef inline double estimate(self, Bucket bucket, double now) noexcept:
@@ -217,12 +221,16 @@ cdef class Buckets:
         return -INFINITY if tokens <= bucket.left else bucket.known_at + (tokens - bucket.left) / self.rate
 
     cdef int plan_refill(self, Bucket bucket, double now) except -1:
-        """Plan a request before the tokens run out, but not before the bucket can have new ones."""
-        cdef double due
-        if bucket.is_asked:
-            return 0  # the answer plans the next one
-        due = max(now + (bucket.tokens + 0.25) * bucket.gap / 2, self.time_for(bucket, bucket.last_cost), bucket.quiet_until)
-        return self.enqueue(bucket, min(due, now + REPORT_SECONDS))
+        """Plan a request once half of the tokens or of their time is gone, but not before the bucket can have new ones."""
+        cdef double due = now + LAZY_SECONDS
+        if bucket.is_asked or (bucket.tokens > bucket.spent and bucket.deadline - now > bucket.hold / 2):
+            return 0
+        if bucket.tokens < bucket.last_cost:
+            due = now + bucket.last_cost * bucket.gap / 8
+        if bucket.tokens * bucket.gap < LEAD_SECONDS and bucket.last_cost * bucket.gap < 8 * LEAD_SECONDS:
+            due = now
+        due = max(due, self.time_for(bucket, bucket.last_cost), bucket.quiet_until)
+        return self.enqueue(bucket, min(due, now + LAZY_SECONDS))
 
     cdef int enqueue(self, Bucket bucket, double due) except -1:
         self.due_at = min(self.due_at, due)
@@ -284,6 +292,7 @@ cdef class Buckets:
         self.next_holder += 1
         bucket.name, bucket.key, bucket.holder = name, key, self.next_holder
         bucket.left, bucket.hit_at, bucket.demand, bucket.last_cost = self.burst, now, cost, cost
+        bucket.refused_at = -INFINITY
         self.buckets[name] = bucket
         self.by_age.append(bucket)
         return bucket
@@ -346,7 +355,7 @@ cdef class Buckets:
             return now
         while self.timed and self.timed[0][0] < (<Bucket> self.timed[0][2]).deadline:
             self.time_holding(heappop(self.timed)[2])
-        return min(self.due_at, <double> self.timed[0][0] + REPORT_SECONDS) if self.timed else self.due_at
+        return min(self.due_at, <double> self.timed[0][0] + LAZY_SECONDS) if self.timed else self.due_at
 
     cdef int time_holding(self, Bucket bucket) except -1:
         bucket.is_timed = True
@@ -360,7 +369,8 @@ cdef class Buckets:
             bucket.is_timed = False
             if now < bucket.deadline:
                 self.time_holding(bucket)
-            elif bucket.tokens:
+            elif bucket.tokens or bucket.spent:
+                bucket.was_hit = bucket.was_hit and now - bucket.hit_at < bucket.hold / 2
                 self.enqueue(bucket, now)
         return 0
 
@@ -370,7 +380,7 @@ cdef class Buckets:
             return 0
         if not bucket.is_timed and len(self.timed) >= BUCKETS_MAX // 2:
             return 0
-        return <uint64_t> min(max(AHEAD_SECONDS / bucket.gap, 3 * bucket.last_cost), bucket.demand, <double> self.burst)
+        return <uint64_t> min(max(AHEAD_SECONDS / bucket.gap, AHEAD_HITS * bucket.last_cost), bucket.demand, <double> self.burst)
 
     cdef Part part_for(self, Bucket bucket, double now):
         cdef Part part = Part.__new__(Part)
@@ -426,17 +436,16 @@ cdef class Buckets:
         bucket.spent -= part.spent
         bucket.tokens = held - min(held, bucket.spent)  # kept tokens were spent meanwhile
         if held:
-            bucket.deadline = part.deadline
+            bucket.hold, bucket.deadline = part.deadline - now, part.deadline
             if not bucket.is_timed:
                 self.time_holding(bucket)
         if not bucket.is_outdated:
             # Under a flood, each new token would cost a request. A growing pause lets them gather.
-            if bucket.was_refused and self.burst >= EXACT_BELOW:
+            if self.burst < EXACT_BELOW or now - bucket.refused_at > QUIET_MEMORY:
+                bucket.quiet_seconds = 0
+            elif bucket.refused_at >= bucket.known_at:
                 bucket.quiet_seconds = min(max(2 * bucket.quiet_seconds, 2 / self.rate), QUIET_MAX)
-            else:
-                bucket.quiet_seconds /= 2
             bucket.left, bucket.known_at, bucket.quiet_until = left, now, now + min(bucket.quiet_seconds, gathering)
-        bucket.was_refused = False
         if bucket.spent:
             self.plan_refill(bucket, now)
         return 0
@@ -499,7 +508,7 @@ cdef class Buckets:
                 self.asker, self.parts = None, []
             seconds = self.needed_alarm(min(self.next_due(now), now + ALARM_MAX if self.timed else INFINITY), now)
         if seconds < INFINITY:
-            self.set_alarm(seconds, self.alarm)
+            self.set_alarm(seconds, self.alarm if seconds else 0)
 
     cdef int repeat(self, Part part) except -1:
         cdef Bucket bucket = part.bucket
@@ -510,22 +519,28 @@ cdef class Buckets:
     # Alarms
 
     cdef inline double needed_alarm(self, double due, double now) noexcept:
-        """Return the seconds until a new alarm, unless the present one is early enough."""
+        """Return the seconds until a new alarm, or infinity. An overdue one is replaced, as Ctrl-C may have kept it from being set."""
         cdef double seconds = max(due - now, 0.0)
-        if due == INFINITY or self.asker is not None or self.is_paused:
+        if due == INFINITY or self.asker is not None or self.is_paused or now - self.woken_at < LAZY_SECONDS:
             return INFINITY
-        if -REPORT_SECONDS < self.alarm_at - now <= 2 * seconds + 0.001:  # Ctrl-C may have kept an overdue one from being set
+        if seconds < 0.001:
+            self.woken_at = now  # it replaces no timer, which would have to be set again
+            return 0.0
+        if -LAZY_SECONDS < self.alarm_at - now <= 1.5 * seconds:
             return INFINITY
         self.alarm += 1
         self.alarm_at = now + seconds
         return seconds
 
     def take_alarm(self, uint64_t number, /):
-        """Return whether this alarm was not replaced."""
+        """Return whether an alarm was not replaced."""
         with cython.critical_section(self):
-            if number != self.alarm:
+            if not number:
+                self.woken_at = -INFINITY
+            elif number == self.alarm:
+                self.alarm_at = INFINITY
+            else:
                 return False
-            self.alarm_at = INFINITY
         return True
 
     # Resets, and the end
@@ -540,7 +555,7 @@ cdef class Buckets:
                     bucket.left, bucket.quiet_seconds, bucket.quiet_until, bucket.is_outdated = self.burst, 0, 0, True
 
     def return_all(self):
-        """Let the next requests return all tokens."""
+        """Let the next requests return all tokens. Return whether any is due or under way; its answer may bring new tokens."""
         cdef Bucket bucket
         with cython.critical_section(self):
             for _, _, bucket in self.timed:
@@ -548,11 +563,7 @@ cdef class Buckets:
                 if bucket.tokens or bucket.spent or bucket.is_asked:
                     self.enqueue(bucket, 0.0)
             self.timed = []
-
-    @property
-    def has_reports(self):
-        """Whether the cluster has yet to learn of tokens that were spent or returned."""
-        return bool(self.queued or self.parts)
+            return bool(self.queued or self.parts)
 
     @property
     def idle_seconds(self):

@@ -147,11 +147,9 @@ class Refills:
     def give_back(self, timeout: float) -> None:
         """Return the held tokens, which would otherwise count as spent. Blocks."""
         deadline = time.monotonic() + min(timeout, GOODBYE_SECONDS)
-        self.buckets.return_all()
-        while self.buckets.has_reports and self._outage is None and (left := deadline - time.monotonic()) > 0:
+        while self._outage is None and self.buckets.return_all() and (left := deadline - time.monotonic()) > 0:
             run(self._ask(left))
-            if self.buckets.has_reports:  # another request is under way
-                time.sleep(0.002)
+            time.sleep(0.001)  # another request may be under way
 
     def _wait(self, key: LimiterKey, cost: int | None, timeout: float) -> Flow[Verdict | None]:
         reply: Reply[Verdict | None] = Reply(timeout)

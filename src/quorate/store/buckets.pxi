@@ -196,9 +196,9 @@ cdef uint64_t settle_holding(Bucket *bucket, uint32_t position, const bucket_par
 
 
 cdef uint64_t lendable_tokens(const Bucket *bucket, uint64_t burst, uint64_t kept) noexcept nogil:
-    """Return how many tokens a holder may add to those that it keeps. Its share leaves room for one more holder."""
+    """Return how many tokens a holder may add to those that it keeps. Even the only holder leaves room for another."""
     cdef uint64_t pool = burst // <uint64_t> HELD_DIVISOR
-    cdef uint64_t share = max(pool // (bucket.count + 2), <uint64_t> 1)
+    cdef uint64_t share = max(pool // max(bucket.count + 1, <uint32_t> 2), <uint64_t> 1)
     return 0 if bucket.count == HOLDINGS_MAX else min(minus(share, kept), minus(pool, held_tokens(bucket) + kept))
 
 
