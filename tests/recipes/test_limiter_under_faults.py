@@ -45,7 +45,7 @@ def change_parts(monkeypatch: pytest.MonkeyPatch, position: int, change: Any) ->
     from_bucket = commands.from_bucket
 
     def changed(*arguments: Any) -> bytes:
-        return from_bucket(*arguments[:position], change(arguments[position]), *arguments[position + 1 :])
+        return from_bucket(*(change(value) if at == position else value for at, value in enumerate(arguments)))
 
     monkeypatch.setattr(commands, "from_bucket", changed)
 

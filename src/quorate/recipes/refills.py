@@ -201,9 +201,7 @@ class Refills:
 
     def _send(self, request: list[Any], timeout: float) -> Flow[None]:
         """Send a request, and pass its result or its error to those who wait."""
-        backend, figures = self._context.backend, self.figures
-        parts = [commands.from_bucket(*arguments) for arguments in request]
-        take = commands.take(self._key, figures.burst, int(figures.rate * 1e6), math.ceil(figures.per * 1e6), parts)
+        backend, take = self._context.backend, self._take([commands.from_bucket(*arguments) for arguments in request])
         try:
             result = checked((yield from backend.write(take, timeout)))
             if not result.body:
@@ -219,6 +217,10 @@ class Refills:
                 reply.fail(error_of(Result(Status.LIMIT, ResultFlag(0), result.revision, outcome)))
             else:
                 reply.set(outcome)
+
+    def _take(self, parts: list[bytes]) -> bytes:
+        figures = self.figures
+        return commands.take(self._key, figures.burst, int(figures.rate * 1e6), math.ceil(figures.per * 1e6), parts)
 
     def _fail(self, error: QuorateError, *, repeats: bool) -> None:
         for reply in self.buckets.failed(repeats):
@@ -244,11 +246,12 @@ class Refills:
 
     def _outlast_outage(self, error: QuorateError) -> Flow[None]:
         _log.warning("the limiter %s cannot ask the cluster, and spends only what it holds: %s", self.name, error)
+        probe = self._take([commands.from_bucket(b"", [])])  # a read could succeed while a full disk refuses writes
         try:
             while _is_outage(error):
                 yield Pause(RETRY_SECONDS)
                 try:
-                    yield from self._context.backend.barrier(POLL_SECONDS)
+                    yield from self._context.backend.write(probe, POLL_SECONDS)
                     break
                 except QuorateError as again:
                     error = again
