@@ -9,6 +9,7 @@ import sys
 SUBJECTS = {
     "Coordination": {
         "everyday": ("everyday.report:main", "every everyday call of the client and its recipes, next to Redis"),
+        "inside": ("inside.report:main", "a limiter and a cache inside a request, next to `limits` and redis-py"),
         "cluster": ("coordination.cluster:main", "durable puts and linearizable reads, next to the floor"),
         "clients": ("coordination.clients:main", "1,024 asyncio tasks, put_many and reads through the public client"),
         "replicated": ("coordination.replicated_objects:main", "replicated objects, next to puts and PySyncObj"),
