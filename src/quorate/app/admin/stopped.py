@@ -151,7 +151,7 @@ class StoppedApp:
             # Revisions begin at the clock in microseconds, or lower, and grow more slowly than it.
             earlier_epoch = max(self.earlier_epoch, int(time.time() * 1e6))
             changes["epoch_offset"] = max(self.record.epoch_offset, earlier_epoch - revision)
-        if self.record.moved_to and await anext(dump_incoming(self.client), None):
+        if self.record.moved_to and await anext(dump_incoming(self.client), None) is not None:
             await self._write(op.put(HAS_INCOMING, b""))
         await self.update(unfinished="", checksum="", moved_to="", **changes)
 

@@ -323,7 +323,7 @@ class OutboxRelay(Relay):
 
     async def _relay_next_rows(self) -> RowSelection | None:
         databases, store, to_delete = self.databases, self._key.slot.storage.store, self._undeleted
-        if not self._has_checked_rights:
+        if self._failures or not self._has_checked_rights:  # the tables may have been missing until now
             await databases.run(self._name, tables.refuse_public_rights(self._pool.dialect, self._name))
             self._has_checked_rights = True
         # If the previous round failed, delete all settled rows again, in case their deletion did not take effect.

@@ -296,7 +296,7 @@ class Peers:
         self, app: str, name: str, secret: bytes, deadlines: Deadlines, encryption: Encryption | None = None,
         stamps: StampSource | None = None, tunnel: Tunnel | None = None, prover: Prover | None = None,
     ) -> None:  # fmt: skip
-        self._vetting = stamps and prover and Vetting(stamps, prover, self._start_check)
+        self._vetting = None if stamps is None or prover is None else Vetting(stamps, prover, self._start_check)
         self.prover: Final = prover
         self.encryption = encryption
         """That of this process's own worker."""
