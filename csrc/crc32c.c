@@ -39,9 +39,31 @@ uint32_t crc32c_by_table(uint32_t crc, const void *bytes, size_t length) {
 }
 
 #if defined(__x86_64__)
+/* The instruction takes three cycles, and another one can begin in each. So long input is split into three lanes. */
+enum { LANE = 4096 };
+
+/* Return the CRC after LANE further zero bytes: its product with x to the power of 8 * LANE, modulo the polynomial. */
+static uint32_t after_lane(uint32_t crc) {
+    uint32_t product = 0, factor = 0x35d73a62u;
+    for (; crc; crc <<= 1) {
+        product ^= factor & (0u - (crc >> 31));
+        factor = (factor >> 1) ^ (0x82f63b78u & (0u - (factor & 1)));
+    }
+    return product;
+}
+
 /* Assembly, because compilers disagree on the target features that their built-in functions need. */
 static uint32_t by_instruction(uint32_t crc, const uint8_t *at, size_t length) {
     uint64_t wide = (uint32_t)~crc;
+    for (; length >= 3 * LANE; length -= 3 * LANE, at += 2 * LANE) {
+        uint64_t second = 0, third = 0;
+        for (const uint8_t *end = at + LANE; at < end; at += 8) {
+            __asm__("crc32q %1, %0" : "+r"(wide) : "r"(load_le64(at)));
+            __asm__("crc32q %1, %0" : "+r"(second) : "r"(load_le64(at + LANE)));
+            __asm__("crc32q %1, %0" : "+r"(third) : "r"(load_le64(at + 2 * LANE)));
+        }
+        wide = after_lane(after_lane((uint32_t)wide) ^ (uint32_t)second) ^ third;
+    }
     for (; length >= 8; length -= 8, at += 8) __asm__("crc32q %1, %0" : "+r"(wide) : "r"(load_le64(at)));
     uint32_t narrow = (uint32_t)wide;
     if (length >= 4) {

@@ -42,6 +42,10 @@ int main(void) {
             assert(crc32c_by_table(crc32c_by_table(0, noise + start, split), noise + start + split, length - split) ==
                    whole);
         }
+    static uint8_t large[40000];
+    for (size_t i = 0; i < sizeof large; i++) large[i] = (uint8_t)((state = state * 1664525u + 1013904223u) >> 24);
+    for (size_t length = 12280; length < sizeof large; length += length < 12300 ? 1 : 1021)
+        assert(crc32c(7, large + 1, length) == crc32c_by_table(7, large + 1, length));
     puts("crc32c: ok");
     return 0;
 }
