@@ -48,6 +48,20 @@ cdef bint lease_is_valid(Core *core) noexcept nogil:
     return core.now_us < core.lease_until_us or (QUORATE_MUTATION(core, LEASE_IGNORES_PAUSE) and core.lease_until_us > 0)
 
 
+cdef bint is_confirmed_by_sender(Core *core, const NativeMessage *message) noexcept nogil:
+    """Whether a forwarded read needs no round, because its sender and this leader are a majority.
+
+    This goes beyond the dissertation. A round proves that a majority was still in this term after the read began. The sender was
+    when it sent the message, and the leader is now. So with up to three voters, no later leader was elected before the read.
+    """
+    cdef Configuration *configuration = configuration_of(core)
+    return (
+        message.term == core.current_term and core.commit_index >= core.term_start_index
+        and configuration.outgoing.empty() and configuration.incoming.size() <= 3
+        and is_voter(configuration, core.id) and is_voter(configuration, message.sender) and message.sender != core.id
+    )
+
+
 cdef int on_read_index(
     Core *core, NativeUpdate *update, uint64_t id, uint64_t requester, bint bypass_lease
 ) except -1 nogil:

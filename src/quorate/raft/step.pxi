@@ -295,6 +295,8 @@ cdef int on_forward_proposal(Core *core, NativeUpdate *update, const NativeMessa
 cdef int on_forward_read(Core *core, NativeUpdate *update, const NativeMessage *message) except -1 nogil:
     cdef NativeMessage *response
     if core.role == LEADER:
+        if is_confirmed_by_sender(core, message):
+            return answer_read(core, update, message.id, message.sender, core.commit_index, ACCEPTED)
         return on_read_index(core, update, message.id, message.sender, False)
     response = send(core, update, FORWARD_READ_RESPONSE, message.sender, False)
     response.id = message.id
