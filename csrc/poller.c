@@ -9,6 +9,7 @@
 #include <fcntl.h>
 #include <limits.h>
 #include <poll.h>
+#include <pthread.h>
 #include <stdlib.h>
 #include <time.h>
 #include <unistd.h>
@@ -39,6 +40,10 @@ struct poller {
     size_t count, capacity;
     watched *by_descriptor;
     size_t descriptors; /* length of by_descriptor */
+    poller_work work;
+    void *context;
+    pthread_mutex_t lending; /* held by a thread that helps */
+    uint64_t waits_until;    /* under that lock: the deadline of the loop's wait; 0: it is not waiting */
 #if POLLER_EPOLL
     int epoll;
     int alarm;         /* a timer on the clock of clock_microseconds() */
@@ -78,6 +83,7 @@ poller *poller_new(size_t capacity) {
     if (!poller) return NULL;
     int ends[2] = {-1, -1};
     poller->capacity = capacity;
+    pthread_mutex_init(&poller->lending, NULL);
 #if POLLER_EPOLL
     poller->epoll = poller->alarm = -1;
 #endif
@@ -117,6 +123,7 @@ void poller_free(poller *poller) {
 #else
     free(poller->polled);
 #endif
+    pthread_mutex_destroy(&poller->lending);
     free(poller->by_descriptor);
     free(poller);
 }
@@ -235,12 +242,24 @@ static void drain(int descriptor) {
     while (read(descriptor, nothing, sizeof nothing) == (ssize_t)sizeof nothing) {}
 }
 
+#if POLLER_EPOLL
+static void set_waiting(poller *poller, uint64_t deadline) {
+    pthread_mutex_lock(&poller->lending);
+    poller->waits_until = deadline;
+    pthread_mutex_unlock(&poller->lending);
+}
+#endif
+
 int poller_wait(poller *poller, poller_event *events, size_t capacity, uint64_t deadline) {
     int filled = 0;
 #if POLLER_EPOLL
     size_t room = capacity < poller->capacity ? capacity : poller->capacity;
-    int count = epoll_wait(poller->epoll, poller->ready, (int)room + OWN_DESCRIPTORS, patience(poller, deadline));
-    if (count < 0) return errno == EINTR ? 0 : -1;
+    const int milliseconds = patience(poller, deadline);
+    if (milliseconds) set_waiting(poller, deadline);
+    const int count = epoll_wait(poller->epoll, poller->ready, (int)room + OWN_DESCRIPTORS, milliseconds);
+    const int reason = errno;
+    if (milliseconds) set_waiting(poller, 0);
+    if (count < 0) return (errno = reason) == EINTR ? 0 : -1;
     for (int i = 0; i < count; i++) {
         int descriptor = poller->ready[i].data.fd;
         uint32_t seen = poller->ready[i].events;
@@ -277,4 +296,23 @@ void poller_wake(poller *poller) {
     ssize_t ignored = write(poller->wake_write, "", 1); /* a full pipe wakes as well */
     (void)ignored;
     errno = reason;
+}
+
+int poller_help(poller *poller, poller_work work, void *context) {
+    if (pthread_mutex_trylock(&poller->lending)) return 0;
+    const uint64_t waits_until = poller->waits_until;
+    const int is_too_late = waits_until && work(context) < waits_until;
+    if (is_too_late) poller->waits_until = 0; /* it has work of its own now */
+    pthread_mutex_unlock(&poller->lending);
+    if (is_too_late) poller_wake(poller);
+    return waits_until != 0;
+}
+
+void poller_set_work(poller *poller, poller_work work, void *context) {
+    poller->work = work;
+    poller->context = context;
+}
+
+void poller_nudge(poller *poller) {
+    if (!poller->work || !poller_help(poller, poller->work, poller->context)) poller_wake(poller);
 }

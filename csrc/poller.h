@@ -1,7 +1,8 @@
 /* The event loop's wait: readiness of descriptors, wake-ups from other threads, and the clock of the native threads.
  *
  * Uses epoll on Linux, and poll(2) elsewhere or with POLLER_USE_POLL, behind one interface. The poller owns only its
- * own descriptors, and must not depend on protocols. One thread uses it; only poller_wake may be called from others. */
+ * own descriptors, and must not depend on protocols. One thread uses it, and may lend its loop to
+ * another one while it waits. Only poller_wake and poller_help may be called from others. */
 #ifndef QUORATE_POLLER_H
 #define QUORATE_POLLER_H
 
@@ -47,6 +48,20 @@ int poller_wait(poller *poller, poller_event *events, size_t capacity, uint64_t 
 
 /* End the current wait, or the next one immediately. Any thread and any signal handler may call this function. */
 void poller_wake(poller *poller);
+
+/* Some work of the loop, done by another thread. Returns when the loop has to run next, as the deadline of poller_wait. */
+typedef uint64_t (*poller_work)(void *context);
+
+/* Do `work` in this thread if the loop is waiting, which saves waking it, and return 1. Until `work` returns, the loop
+ * does not leave poller_wait, so `work` may use all its state, and change what the poller watches. Returns 0 at once if
+ * the loop is running or another thread is helping, and always with poll(2), which would not see such changes. */
+int poller_help(poller *poller, poller_work work, void *context);
+
+/* Set the work that poller_nudge does, before other threads use the poller. */
+void poller_set_work(poller *poller, poller_work work, void *context);
+
+/* Like poller_wake, but first try to help with the work that was set. Not for signal handlers. */
+void poller_nudge(poller *poller);
 
 /* Return the microseconds of a clock that never goes back. Where the system allows it, the clock continues while the
  * machine is suspended, because a lease has to expire while its holder sleeps. */

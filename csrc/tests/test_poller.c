@@ -26,10 +26,42 @@ static void *wake_soon(void *poller) {
     return NULL;
 }
 
+static uint64_t count_and_return(void *context) {
+    uint64_t *calls_and_deadline = context;
+    calls_and_deadline[0]++;
+    return calls_and_deadline[1];
+}
+
+static void *wait_forever(void *poller) {
+    poller_event event;
+    poller_wait(poller, &event, 1, UINT64_MAX);
+    return NULL;
+}
+
+/* Another thread helps only while the loop waits, and wakes it only for an earlier deadline. */
+static void test_help(void) {
+    poller *poller = poller_new(1);
+    uint64_t work[2] = {0, UINT64_MAX};
+    pthread_t thread;
+    CHECK(!poller_help(poller, count_and_return, work) && work[0] == 0);
+    CHECK(pthread_create(&thread, NULL, wait_forever, poller) == 0);
+    if (poller_name()[0] == 'e') {
+        while (!poller_help(poller, count_and_return, work)) usleep(100);
+        CHECK(poller_help(poller, count_and_return, work) && work[0] == 2);
+    }
+    work[1] = 0;
+    poller_set_work(poller, count_and_return, work);
+    poller_nudge(poller);
+    CHECK(pthread_join(thread, NULL) == 0); /* hangs if the wake-up is lost */
+    CHECK(work[0] == (poller_name()[0] == 'e' ? 3 : 0));
+    poller_free(poller);
+}
+
 int main(void) {
     poller_event events[4];
     int a[2], b[2], c[2];
     char text[8];
+    test_help();
     CHECK(poller_new(0) == NULL && errno == EINVAL);
     poller *poller = poller_new(2);
     CHECK(poller && poller_name()[0]);

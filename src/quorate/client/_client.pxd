@@ -287,6 +287,8 @@ cdef cppclass ClientLoop:
     # The newest revision in any reply. Local reads never return an older state, unless the cluster has gone back.
     uint64_t revision                  # atomic
     uint64_t confirmed_at              # atomic: that revision has all that was acknowledged before this time; 0: unknown
+    cbool was_nudged                   # a caller has sent a request itself since the last wait began
+    cbool has_failed_helper            # that has raised an exception, which ends the loop
     cbool revision_unverified          # a barrier has to be sent
     uint32_t verify_round              # how many were sent
     uint32_t verified_round            # the last one that client sessions need not wait for any more

@@ -19,8 +19,8 @@ from libc.string cimport memcpy
 from quorate._csrc cimport load_le64, store_le16
 from quorate.engine._csrc cimport clock_microseconds
 from quorate.engine._engine cimport (
-    CLIENT_SESSION_OPEN, OUTCOME_DONE, REQUEST_QUERY, ClientSession, Completions, Cork, PendingReply, Request, atomic_load8,
-    reference_count, request_release, seconds_since,
+    CLIENT_SESSION_OPEN, OUTCOME_DONE, REQUEST_AWAIT, REQUEST_QUERY, ClientSession, Completions, Cork, PendingReply, Request,
+    atomic_load8, reference_count, request_release, seconds_since,
 )
 from quorate.store._csrc cimport KEY_BYTES_MAX, RESULT_HEAD
 
@@ -200,6 +200,19 @@ cdef class BaseBackend:
         except QuorateError as error:
             answer = yield from self._query_again(error, body, timeout - seconds_since(sent_at))
         return decoded(decode, answer)
+
+    def barrier(self, double timeout):
+        """See :class:`~quorate.client.backend.Backend`."""
+        cdef uint64_t sent_at = clock_microseconds()
+        while True:
+            if self._closed:
+                self._check_open()  # raises
+            engine = self._engine()
+            try:
+                return (yield engine.barrier(max(timeout - seconds_since(sent_at), 0.0)))[0]
+            except QuorateError as error:
+                pause = self._pause_before_retry(error, timeout - seconds_since(sent_at))
+            yield pause
 
     def get(self, bytes key not None, bint local, double timeout):
         """See :class:`~quorate.client.backend.Backend`."""
@@ -469,6 +482,15 @@ async def rest_if_over_in_loop():
         await get_running_loop().create_future()
 
 
+cdef bint is_first_wait(object step) except -1:
+    """Whether this is a read that no task has waited for. Its sender may have answered it, and other tasks need turns too."""
+    cdef PendingReply reply
+    if not isinstance(step, PendingReply):
+        return False
+    reply = <PendingReply> step
+    return reply.request.handle == NULL and reply.request.kind <= REQUEST_AWAIT
+
+
 cdef object take_step(object step):
     """Wait in this thread, as :func:`quorate.client.flow.run` does."""
     if isinstance(step, Pause):
@@ -572,7 +594,7 @@ cdef class BaseRunner:
                 try:
                     if isinstance(step, Pause):
                         value = await sleep(step.seconds)
-                    elif step.done:
+                    elif step.done and not is_first_wait(step):
                         value = step.wait(0.0)
                     else:
                         value = await answers.future_of(step)

@@ -36,7 +36,7 @@ class State(str, Enum):  # noqa: UP042  # StrEnum would change what programs pri
     """A session of the client has ended, with its locks and keys, or the node in this process has stopped."""
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class Rows:
     """The result of reading a range. ``more``: there are further keys, beyond the limit or the size of one answer."""
 
@@ -45,7 +45,7 @@ class Rows:
     revision: int
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class Events:
     """Changes after a revision. The next request continues with ``after=complete``.
 

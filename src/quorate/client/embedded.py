@@ -80,9 +80,9 @@ class EmbeddedBackend(BaseEmbeddedBackend, NativeBackend):
         """See :class:`~quorate.client.backend.Backend`. The first one after a restart reveals a rollback."""
         self._check_open()
         self._engine()
-        seen = self._unverified
-        if not seen:
-            return (yield from super().barrier(timeout))
+        return self._verifying_barrier(self._unverified, timeout) if self._unverified else super().barrier(timeout)
+
+    def _verifying_barrier(self, seen: int, timeout: float) -> Flow[int]:
         deadline = time.monotonic() + timeout
         revision = yield from super().barrier(timeout)
         if not self._heard.founding()[1]:  # a node that has just caught up gets its fingerprint later in that turn

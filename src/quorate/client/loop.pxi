@@ -1,21 +1,33 @@
 """The native thread of a client. Begin here: `loop_turn` shows the way of a request.
 
-The thread owns everything in ClientLoop but the request queue, a few flags and what it publishes. It blocks all signals, and
+The thread owns everything in ClientLoop but the request queue, a few flags and what it publishes. While it waits, a
+caller may use them (`help_loop`). It blocks all signals, and
 takes the GIL only in its first and last moment, for the reason that the loop of a node states.
 """
 
 cdef enum:
     EVENTS_MAX = 32  # poller events in one turn
 
+cdef uint64_t NUDGED_WAIT_US = 400000  # less than PROBE_AFTER_US
+
+
+cdef inline uint64_t loop_deadline(ClientLoop *loop, uint64_t now) noexcept nogil:
+    return min(inflight_deadline(loop, now), loop.check_at, client_sessions_due(loop))
+
 
 cdef int loop_turn(ClientLoop *loop) except -1 nogil:
     cdef poller_event[EVENTS_MAX] events
     cdef uint64_t now = clock_microseconds()
-    cdef uint64_t due = min(min(inflight_deadline(loop, now), loop.check_at), client_sessions_due(loop))
+    cdef uint64_t due = loop_deadline(loop, now)
     cdef int count, i, slot
     cdef bint has_work = not loop.unread.empty() or (inflight_has_room(loop) and not mailbox_sleeps(loop.mail))
     cdef vector[uint32_t] unread
+    if loop.was_nudged:
+        # The next request that a caller sends itself needs no earlier deadline then, and so does not wake this thread.
+        due, loop.was_nudged = min(due, now + NUDGED_WAIT_US), False
     count = poller_wait(loop.poll, events, EVENTS_MAX, 0 if has_work or flag_get(&loop.stopping) else due)
+    if loop.has_failed_helper:
+        return 0
     mailbox_awake(loop.mail)
     if count < 0:
         with gil:
@@ -40,6 +52,34 @@ cdef int loop_turn(ClientLoop *loop) except -1 nogil:
     connections_flush(loop, now)
     publish(loop)
     return end_refused_requests(loop)
+
+
+ctypedef int (*loop_function)(ClientLoop *) noexcept nogil
+
+
+cdef int send_new_requests(ClientLoop *loop) except -1 nogil:
+    cdef uint64_t now = clock_microseconds()
+    inflight_take(loop, now)
+    inflight_send_waiting(loop, now)
+    client_sessions_turn(loop, now)
+    connections_flush(loop, now)
+    return 0
+
+
+cdef uint64_t help_loop(void *context) noexcept nogil:
+    """Send a lone request in its caller's thread; see engine/requests.pxi. Among many, the loop sends them together."""
+    cdef ClientLoop *loop = <ClientLoop *> context
+    cdef int slot = loop.client_sessions_connection
+    if slot < 0 or loop.connections[slot].in_flight_short or loop.stats.waiting or loop.has_failed_helper:
+        return 0
+    loop.was_nudged = True
+    if (<loop_function> send_new_requests)(loop) < 0:
+        failure_keep(loop)
+        loop.has_failed_helper = True
+        return 0
+    if loop.stats.waiting or loop.client_sessions_connection < 0 or not mailbox_sleeps(loop.mail):
+        return 0
+    return loop_deadline(loop, clock_microseconds())
 
 
 cdef int process_input(ClientLoop *loop, uint32_t slot, uint64_t now) except -1 nogil:
@@ -136,19 +176,16 @@ cdef int publish_topology(ClientLoop *loop, bint connected) except -1 nogil:
 
 
 cdef int loop_run(ClientLoop *loop) except -1 nogil:
-    while not flag_get(&loop.stopping):
+    while not flag_get(&loop.stopping) and not loop.has_failed_helper:
         loop_turn(loop)
     return 0
-
-
-ctypedef int (*loop_function)(ClientLoop *) noexcept nogil
 
 
 cdef void loop_main(void *owner) noexcept nogil:
     cdef ClientLoop *loop = <ClientLoop *> owner
     # As a function that cannot raise: Cython then leaves a pending exception in the state of this thread, for failure_keep.
     cdef loop_function run = <loop_function> loop_run
-    if run(loop) < 0:
+    if run(loop) < 0 or loop.has_failed_helper:
         failure_keep(loop)
         flag_set(&loop.failed)
     # The queue takes no more requests. A caller that comes too late sees `ended`, and answers its request itself.
@@ -182,6 +219,7 @@ cdef int loop_init(ClientLoop *loop) except -1:
 
 
 cdef int loop_start(ClientLoop *loop) except -1:
+    poller_set_work(loop.poll, help_loop, loop)
     thread_start(&loop.thread, loop_main, loop, b"quorate-client")
     loop.running = True
     return 0

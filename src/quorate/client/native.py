@@ -93,11 +93,6 @@ def _may_retry(error: QuorateError, seconds_left: float, idempotent: bool) -> bo
     return is_safe and seconds_left > RETRY_MARGIN_SECONDS
 
 
-def _send_barrier(engine: Any, seconds: float) -> Answer:
-    answer: Answer = engine.barrier(seconds)
-    return answer
-
-
 def _queue_was_full(outcomes: list[Any]) -> bool:
     """Whether the queue refused a whole piece, so that none of its commands was applied."""
     return bool(outcomes) and all(isinstance(outcome, Overloaded) for outcome in outcomes)
@@ -345,12 +340,6 @@ class NativeBackend(BaseBackend):
         return outcomes
 
     # Reading
-
-    def barrier(self, timeout: float) -> Flow[int]:
-        """See :class:`~quorate.client.backend.Backend`."""
-        answer = yield from self._request(_send_barrier, timeout, idempotent=True)
-        revision: int = answer[0]
-        return revision
 
     def copy(self) -> Copy | None:
         """See :class:`~quorate.client.backend.Backend`."""

@@ -23,6 +23,10 @@ cdef extern from "poller.h" nogil:
     int poller_remove(poller *poll, int descriptor)
     int poller_wait(poller *poll, poller_event *events, size_t most, uint64_t deadline)
     void poller_wake(poller *poll)
+    ctypedef uint64_t (*poller_work)(void *context) noexcept nogil
+    int poller_help(poller *poll, poller_work work, void *context)
+    void poller_set_work(poller *poll, poller_work work, void *context)
+    void poller_nudge(poller *poll)
     uint64_t clock_microseconds()
 
 cdef extern from "mailbox.h" nogil:

@@ -2,6 +2,9 @@
 
 A caller needs the GIL neither to put a request into the queue nor to wait for the answer. It handles signals many times a
 second, so that Ctrl-C works. If a caller gives up, its request stays with the loop, which soon drops it.
+
+Waking the loop costs more than sending a small request. So if the loop is idle, the caller sends the request itself, with the
+loop's code and without waiting for anything (poller_help in csrc/poller.h). It keeps the GIL meanwhile.
 """
 
 cdef extern from *:
@@ -16,6 +19,8 @@ cdef extern from *:
 
 cdef double REPLY_SLICE_SECONDS = 0.05     # how long a signal may have to wait
 cdef double LONG_POLL_GRACE_SECONDS = 5.0  # how late the answer to a long poll may be
+
+cdef uint32_t SELF_SENT_BYTES_MAX = 16384
 
 cdef uint32_t given_up_count = 0  # atomic
 
@@ -71,16 +76,25 @@ cdef uint8_t request_put(mailbox *mail, poller *poll, const int *ended, Request 
     return refusal
 
 
+cdef inline bint may_send_itself(const Request *request) noexcept:
+    """Whether the caller may do the loop's work for this request, which is then little."""
+    if request.command != NULL and request.command.length > SELF_SENT_BYTES_MAX:
+        return False
+    return request.kind == REQUEST_SESSION_COMMAND or REQUEST_READ <= request.kind <= REQUEST_AWAIT
+
+
 cdef uint8_t request_put_corked(object engine, mailbox *mail, poller *poll, const int *ended, Request *request):
-    cdef bint is_asleep = False
+    cdef bint is_asleep = False, is_small = may_send_itself(request)
     cdef uint8_t refusal = request_enqueue(mail, ended, request, &is_asleep)
     cdef PyObject *cork
     if is_asleep:
         cork = cork_get()
-        if cork == NULL:
-            poller_wake(poll)
-        else:
+        if cork != NULL:
             (<Cork> cork).hold_back(engine, poll)
+        elif is_small:
+            poller_nudge(poll)
+        else:
+            poller_wake(poll)
     return refusal
 
 

@@ -53,7 +53,13 @@ cdef enum: # ConnectionState
     ARRIVED = 4     # it sent the hello of a client, which is not decoded yet
 
 # A connection to a member or to a client: what was received and is not decoded, and what is to be sent.
+cdef enum: # Urgency, of the output of a connection (bursts.pxi)
+    URGENCY_NEWS = 0      # only a new commit index
+    URGENCY_MAJORITY = 1  # entries or a heartbeat, which a majority has to answer
+    URGENCY_NOW = 2
+
 cdef cppclass Connection(Stream):
+    uint8_t urgency       # Urgency: the highest of the output that is queued
     uint8_t state         # ConnectionState
     cbool incoming
     cbool owes_origin     # the member's next frame must have the origin of this cluster
@@ -92,6 +98,8 @@ cdef cppclass Peer:
     cbool version_asked           # that question is not answered yet
     string name                   # as in the configuration: only a node with this name can accept our connection
     cbool plain                   # it did not understand encryption: the next attempt is without, if that is allowed
+    uint64_t forwarded_at         # when it last forwarded a request (bursts.pxi)
+    uint64_t prompt_until         # nothing for it waits until then
     # resolver.pxi
     vector[string] addresses      # as people write them, the configured one first; tried in turn
     size_t address                # which of them is tried
@@ -154,6 +162,10 @@ cdef cppclass Peers:
     vector[uint32_t] unread       # slots with received bytes in the buffers of the encryption, which the poller cannot see
     vector[uint32_t] unsent       # slots with new output
     cbool urgent                  # some of it is more than a new commit index
+    cbool has_new_request         # some of it, since the last flush, has URGENCY_MAJORITY
+    uint64_t requested_at         # when such output was last flushed
+    uint64_t streak               # how often that happened in close succession
+    uint64_t window_until         # output may wait until then; 0: there is no burst
     vector[uint32_t] arrived      # slots of connections that turned out to be clients
     vector[PeerProcess] processes # as members said; not processed yet
     vector[uint64_t] disconnected # members whose connection to this node ended; not processed yet
@@ -317,6 +329,9 @@ cdef cppclass Confirmation:
     int is_wanted                    # atomic; set by the Python object of the node
     uint64_t at                      # atomic: the store has all that was acknowledged before this time; 0: unknown
     uint64_t asked_at                # when the node began its own latest read
+    uint64_t applied                 # the applied index at the last turn
+    uint64_t applied_at              # when that changed
+    uint64_t woken                   # Queries.woken at the last turn
 
 cdef cppclass Applied:
     uint64_t index                   # of the last entry that the store has applied
@@ -405,6 +420,7 @@ cdef cppclass Waiter:
     uint64_t acquisition
 
 cdef cppclass Queries:
+    uint64_t woken                           # how many waiters new entries have ended
     uint64_t waiters                         # how many
     Waiter *first                            # the list of all: the one that was looked at longest ago is first
     Waiter *last
@@ -896,6 +912,7 @@ cdef cppclass LoopThread:
     pthread_t handle
     int pid
     cbool running                 # used by the Python object of the node alone
+    cbool has_taken_batch         # used by the writer of the log alone
     int stopping                  # atomic; set by that object
     int pausing                   # atomic; set by that object to end the thread but keep its requests and connections
     int failed                    # atomic; set by the thread when `failure` and the exception are complete
@@ -945,7 +962,7 @@ cdef cppclass Loop:
     Foundings foundings           # split_brain.pxi
     Members members               # member*.pxi, store_version.pxi
     Snapshots *snapshots          # snapshot*.pxi, schedule.pxi, rollbacks.pxi
-    Peers peers                   # connections.pxi, outgoing.pxi, handshake.pxi, incoming.pxi
+    Peers peers                   # connections.pxi, outgoing.pxi, bursts.pxi, handshake.pxi, incoming.pxi
     Clients clients               # client*.pxi
     Bulletin bulletin             # bulletin.pxi
     Shared shared                 # status.pxi

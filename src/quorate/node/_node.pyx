@@ -67,6 +67,7 @@ from quorate.raft._types cimport (
     FORGET_LEADER,
     FORWARDED,
     FORWARD_PROPOSAL,
+    FORWARD_READ,
     FORWARD_PROPOSAL_RESPONSE,
     HEARTBEAT,
     INSTALL_SNAPSHOT,
@@ -148,6 +149,8 @@ from quorate.storage._storage cimport (
     wal_stats,
     wal_submission_max,
     wal_submit,
+    wal_set_reporter,
+    wal_cork,
     wal_watch,
     wal_watch_snapshot,
     writer_append,
@@ -311,6 +314,7 @@ include "native/base/processes.pxi"              # sessions end when their proce
 include "native/transport/resolver.pxi"          # finding the address of a member
 include "native/transport/connections.pxi"       # slots for the connections of members
 include "native/transport/outgoing.pxi"          # connecting to members, and sending
+include "native/transport/bursts.pxi"            # what a leader sends at once, and what may wait for a moment
 include "native/transport/split_brain.pxi"       # two clusters with the same id stay apart
 include "native/transport/old_members.pxi"       # members of releases that are no longer supported
 include "native/transport/handshake.pxi"         # the first frames of a connection, and proofs of a new secret

@@ -185,6 +185,11 @@ cdef cppclass Wal:
     cbool memory            # no files: every submission is complete at once
     cbool sync              # false in benchmarks only
     uint32_t group
+    pthread_mutex_t reporting  # guards the next two, also during the call
+    bint (*report_durable)(void *owner) noexcept nogil
+    void *owner
+    cbool is_corked         # these two belong to the thread that submits
+    cbool owes_wakeup
     int notify_fd           # an eventfd or pipe of the owner, written when one of the fields below changes; or -1
     int pid
     pthread_t writer
@@ -266,6 +271,8 @@ cdef Wal *wal_new() except NULL
 cdef void wal_free(Wal *wal) noexcept nogil
 cdef int wal_start(Wal *wal) except -1
 cdef void wal_stop(Wal *wal) noexcept nogil
+cdef void wal_set_reporter(Wal *wal, bint (*report_durable)(void *owner) noexcept nogil, void *owner) noexcept nogil
+cdef void wal_cork(Wal *wal, cbool is_corked) noexcept nogil
 cdef int wal_submit(Wal *wal, Submission *submission, uint64_t *ticket) noexcept nogil
 cdef int wal_state(Wal *wal, Completion *completion, cbool *full) noexcept nogil
 cdef void wal_stats(Wal *wal, WalStats *out) noexcept nogil

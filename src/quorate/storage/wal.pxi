@@ -37,6 +37,9 @@ cdef Wal *wal_new() except NULL:
         del wal
         raise MemoryError
     pthread_mutex_init(&wal.lock, NULL)
+    pthread_mutex_init(&wal.reporting, NULL)
+    wal.report_durable = NULL
+    wal.is_corked = wal.owes_wakeup = False
     condition_init(&wal.writer_wakeup)
     condition_init(&wal.preallocator_wakeup)
     condition_init(&wal.progress)
@@ -99,6 +102,7 @@ cdef void wal_free(Wal *wal) noexcept nogil:
     pthread_cond_destroy(&wal.progress)
     pthread_cond_destroy(&wal.watchdog.wakeup)
     pthread_mutex_destroy(&wal.lock)
+    pthread_mutex_destroy(&wal.reporting)
     free(wal.scratch)
     free(wal.parts)
     free(wal.writing)
@@ -112,6 +116,28 @@ cdef void notify(Wal *wal) noexcept nogil:
     if wal.notify_fd >= 0:
         # The write can fail if the pipe is full. Then the owner is going to wake up anyway.
         c_write(wal.notify_fd, &one, sizeof(one))
+
+
+cdef void wal_set_reporter(Wal *wal, bint (*report_durable)(void *owner) noexcept nogil, void *owner) noexcept nogil:
+    """Let the writer call a function after each batch, or no longer (NULL). If it returns True, `notify_fd` is not written."""
+    pthread_mutex_lock(&wal.reporting)
+    wal.report_durable, wal.owner = report_durable, owner
+    pthread_mutex_unlock(&wal.reporting)
+
+
+cdef void report_batch(Wal *wal) noexcept nogil:
+    pthread_mutex_lock(&wal.reporting)
+    if wal.report_durable == NULL or not wal.report_durable(wal.owner):
+        notify(wal)
+    pthread_mutex_unlock(&wal.reporting)
+
+
+cdef void wal_cork(Wal *wal, cbool is_corked) noexcept nogil:
+    """While the log is corked, submissions do not wake the writer, which would begin a batch with only the first of them."""
+    wal.is_corked = is_corked
+    if wal.owes_wakeup and not is_corked:
+        wal.owes_wakeup = False
+        pthread_cond_signal(&wal.writer_wakeup)
 
 
 # The queue ---------------------------------------------------------------------------------------------------------
@@ -240,6 +266,8 @@ cdef int wal_submit(Wal *wal, Submission *submission, uint64_t *ticket) noexcept
     pthread_mutex_unlock(&wal.lock)
     if wal.memory:
         notify(wal)
+    elif was_idle and wal.is_corked:
+        wal.owes_wakeup = True
     elif was_idle:
         pthread_cond_signal(&wal.writer_wakeup)  # after unlocking, or the writer would wake up only to wait for the lock
     return WAL_ACCEPTED
@@ -415,7 +443,7 @@ cdef void *run_writer(void *context) noexcept nogil:
         wal.working_entries.clear()
         pthread_cond_broadcast(&wal.progress)
         pthread_mutex_unlock(&wal.lock)
-        notify(wal)
+        report_batch(wal)
         pthread_mutex_lock(&wal.lock)
         if result < 0:
             break

@@ -5,6 +5,9 @@ failure: the thread state keeps the exception until the owner of the node asks f
 
 The time is read again for each event. After a pause of the process, what waits in sockets and comes from the disk is processed
 before the clock is checked. So heartbeats of the leader that have arrived already count.
+
+While the thread waits, two others may do a little of its work, which saves waking it: a caller sends its lone request, and the
+writer of the log sends the acknowledgement of a batch. Neither waits for anything meanwhile. See "Help from other threads" below.
 """
 
 cdef enum:
@@ -147,6 +150,8 @@ cdef int receive_messages(Loop *loop, uint32_t slot) except -1 nogil:
             continue  # as if it were lost: heartbeats go on, and the leader sends the entries again
         if message.type == APPEND_ENTRIES or message.type == HEARTBEAT:
             check_caught_up(loop, message.commit)
+        elif message.type == FORWARD_PROPOSAL or message.type == FORWARD_READ:
+            note_forwarded(&loop.peers, message.sender, clock_microseconds())
         event.message = &message
         event.mode = 0
         if message.type == FORWARD_PROPOSAL:
@@ -232,26 +237,35 @@ cdef int step_own_events(Loop *loop) except -1 nogil:
 # One turn
 
 
+cdef uint64_t next_deadline(Loop *loop) noexcept nogil:
+    """Return when something is due."""
+    cdef uint64_t due = min(loop.raft.deadline, peers_deadline(&loop.peers))
+    due = min(min(due, requests_deadline(loop)), min(queries_deadline(loop), expiry_deadline(loop)))
+    due = min(min(due, clients_deadline(loop)), min(members_deadline(loop), client_sessions_deadline(loop.client_sessions)))
+    return min(due, key_ages_deadline(loop), key_expiry_deadline(loop), loop.latency.probe_at)
+
+
+cdef bint has_work(Loop *loop) noexcept nogil:
+    """Return whether the loop must not wait. Otherwise the next request wakes it."""
+    cdef bint busy = snapshots_busy(loop) or clients_busy(loop) or queries_busy(loop) or not mailbox_sleeps(loop.requests.urgent)
+    busy = busy or loop.applied.unreported or not loop.raft.own_events.empty() or not loop.counts.requests.empty()
+    busy = busy or not loop.peers.unread.empty() or has_lost_peers(&loop.peers)
+    # With too many unanswered requests, the loop leaves its queues and sessions alone. When they are full, they refuse more.
+    return busy or (accepts_requests(loop) and (
+        has_client_requests(loop) or client_sessions_ready(loop.client_sessions) or not mailbox_sleeps(loop.requests.inbox)
+    ))
+
+
 cdef int loop_turn(Loop *loop) except -1 nogil:
     """One turn of the loop. The order of the calls below is the order in which things happen."""
     cdef poller_event[EVENTS_PER_TURN] events
     cdef Event tick
-    cdef uint64_t due = min(loop.raft.deadline, peers_deadline(&loop.peers))
+    cdef uint64_t due = max(next_deadline(loop), clock_microseconds())
     cdef uint64_t woke
     cdef int count, i, slot
-    cdef bint busy
-    due = min(min(due, requests_deadline(loop)), min(queries_deadline(loop), expiry_deadline(loop)))
-    due = min(min(due, clients_deadline(loop)), min(members_deadline(loop), client_sessions_deadline(loop.client_sessions)))
-    due = min(due, key_ages_deadline(loop), key_expiry_deadline(loop), loop.latency.probe_at)
-    due = max(due, clock_microseconds())
-    # With too many unanswered requests, the loop leaves its queues and sessions alone. When they are full, they refuse more.
-    busy = snapshots_busy(loop) or clients_busy(loop) or queries_busy(loop) or not mailbox_sleeps(loop.requests.urgent)
-    busy = busy or loop.applied.unreported or not loop.raft.own_events.empty() or not loop.counts.requests.empty()
-    busy = busy or not loop.peers.unread.empty() or has_lost_peers(&loop.peers)
-    busy = busy or (accepts_requests(loop) and (
-        has_client_requests(loop) or client_sessions_ready(loop.client_sessions) or not mailbox_sleeps(loop.requests.inbox)
-    ))
-    count = poller_wait(loop.poll, events, EVENTS_PER_TURN, 0 if busy or flag_get(&loop.thread.stopping) else due)
+    count = poller_wait(loop.poll, events, EVENTS_PER_TURN, 0 if has_work(loop) or flag_get(&loop.thread.stopping) else due)
+    if loop.thread.failure != FAILURE_NONE:
+        return 0  # of a thread that has helped
     woke = clock_microseconds()
     mailbox_awake(loop.requests.inbox)
     mailbox_awake(loop.requests.urgent)
@@ -259,6 +273,7 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
         loop.thread.failure = FAILURE_POLLER
         with gil:
             raise NodeFailed("cannot wait for descriptors: the system refused")
+    step_own_events(loop)  # that the writer has left
     for i in range(count):
         if events[i].token == TOKEN_DISK:
             writes_completed(loop)
@@ -271,7 +286,9 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
         else:
             slot = connection_ready(&loop.peers, events[i].token, events[i].ready, clock_microseconds())
             if slot >= 0:
+                wal_cork(loop.disk.wal, True)
                 receive_messages(loop, slot)
+                wal_cork(loop.disk.wal, False)
     if not loop.peers.unread.empty():
         read_unread(loop)
     if pointer_get(<void **>&loop.thread.new_secret) != NULL:
@@ -308,22 +325,106 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
     peers_tick(&loop.peers, clock_microseconds())
     report_connections(loop)
     if loop.peers.urgent:
-        flush_peers(&loop.peers, clock_microseconds())
+        flush_members(loop, clock_microseconds())
     expire_requests(loop, clock_microseconds())
     queries_tick(loop, clock_microseconds())
     clients_tick(loop, clock_microseconds())
     flush_clients(loop, clock_microseconds())
     # A client waits for its result, but nothing waits for the commit index.
-    flush_peers(&loop.peers, clock_microseconds())
+    flush_members(loop, clock_microseconds())
     publish_stats(loop)
     return 0
+
+
+# Help from other threads
+
+
+ctypedef int (*loop_function)(Loop *) noexcept nogil
+
+
+cdef bint run_for_loop(Loop *loop, loop_function work) noexcept nogil:
+    """Do work of the loop in another thread. Return False if it has failed, which ends the loop."""
+    if work(loop) >= 0:
+        return True
+    if loop.thread.failure == FAILURE_NONE:
+        loop.thread.failure = FAILURE_RAISED
+    failure_keep(loop)
+    return False
+
+
+cdef int send_lone_request(Loop *loop) except -1 nogil:
+    step_own_events(loop)
+    wal_cork(loop.disk.wal, True)  # the way through the followers is longer than that through this disk
+    take_requests(loop)
+    process_renewals(loop)
+    flush_members(loop, clock_microseconds())
+    wal_cork(loop.disk.wal, False)
+    return publish_stats(loop)
+
+
+cdef uint64_t help_with_request(void *context) noexcept nogil:
+    """A caller has put a request into the queue; see engine/requests.pxi. Among many, the loop sends them together."""
+    cdef Loop *loop = <Loop *>context
+    if loop.requests.pending or loop.thread.failure != FAILURE_NONE or must_withdraw(loop):
+        return 0
+    if not run_for_loop(loop, <loop_function>send_lone_request) or has_work(loop) or not loop.clients.unsent.empty():
+        return 0
+    return next_deadline(loop)
+
+
+cdef bint may_commit_by_own_write(Core *core) noexcept nogil:
+    """Return whether a leader may lack only its own disk for a majority."""
+    cdef const Configuration *members = &core.log.configurations.back().second
+    position = core.progress.begin()
+    while position != core.progress.end():
+        if dereference(position).second.match_index > core.commit_index:
+            return True
+        postincrement(position)
+    return members.incoming.size() < 2 or not members.outgoing.empty()
+
+
+cdef int acknowledge_batch(Loop *loop) except -1 nogil:
+    cdef Event event
+    if take_durable(loop, &event):
+        step_later(loop, &event)
+    return flush_members(loop, clock_microseconds())
+
+
+cdef uint64_t help_with_batch(void *context) noexcept nogil:
+    """The writer has finished a batch. If nothing but an acknowledgement waits for that, the core learns of it in its next turn.
+
+    The writer has no state of Python, so it must not step the core, which may raise an exception that explains a failure.
+    """
+    cdef Loop *loop = <Loop *>context
+    cdef Completion completion
+    cdef cbool full = False
+    cdef bint is_usual = (
+        loop.thread.failure == FAILURE_NONE and loop.raft.leader != 0 and loop.disk.backlog.empty() and not loop.disk.full
+        and wal_state(loop.disk.wal, &completion, &full) == 0 and not full and not must_withdraw(loop)
+    )
+    if not is_usual or (loop.raft.role == LEADER and (may_commit_by_own_write(loop.core) or not loop.disk.deferred.empty())):
+        return NEVER
+    loop.thread.has_taken_batch = True
+    if not run_for_loop(loop, <loop_function>acknowledge_batch) or has_lost_peers(&loop.peers):
+        return 0
+    return peers_deadline(&loop.peers)
+
+
+cdef bint report_durable(void *context) noexcept nogil:
+    """Called by the writer after each batch. Return False if the loop has to be notified."""
+    cdef Loop *loop = <Loop *>context
+    loop.thread.has_taken_batch = False
+    poller_help(loop.poll, help_with_batch, loop)
+    return loop.thread.has_taken_batch
 
 
 # The thread
 
 
 cdef int loop_run(Loop *loop) except -1 nogil:
-    """Run until the node is told to stop, or until something fails permanently. Return 1 for a pause."""
+    """Run until the node is told to stop, or until something fails permanently. Return 1 for a pause, and 2 if
+    another thread has failed in its work.
+    """
     cdef Event tick
     watch_listeners(&loop.peers)
     # Before the first tick, at which a sole voter would elect itself.
@@ -338,6 +439,8 @@ cdef int loop_run(Loop *loop) except -1 nogil:
             pause_listeners(&loop.peers, 0)
             return 1
         loop_turn(loop)
+        if loop.thread.failure != FAILURE_NONE:
+            return 2
     # A goodbye says that this node never appended what it has not answered. That is not true while an answer waits for the
     # disk.
     if loop.disk.deferred.empty():
@@ -346,18 +449,19 @@ cdef int loop_run(Loop *loop) except -1 nogil:
     return 0
 
 
-ctypedef int (*loop_function)(Loop *) noexcept nogil
-
-
 cdef void loop_main(void *context) noexcept nogil:
     """The native thread."""
     cdef Loop *loop = <Loop *>context
     # This type has no exception, so Cython leaves a pending one in the state of this thread, where failure_keep() finds it.
     cdef loop_function body = <loop_function>loop_run
-    cdef int result = body(loop)
+    cdef int result
+    wal_set_reporter(loop.disk.wal, report_durable, loop)
+    result = body(loop)
+    wal_set_reporter(loop.disk.wal, NULL, NULL)
+    wal_cork(loop.disk.wal, False)
     if result == 1:
         return
-    if result < 0:
+    if result:
         if loop.thread.failure == FAILURE_NONE:
             loop.thread.failure = FAILURE_RAISED
         failure_keep(loop)
@@ -386,6 +490,7 @@ cdef int loop_start(Loop *loop, const char *name) except -1:
     cdef int result = poller_add(loop.poll, loop.disk.fd, POLLER_READ, TOKEN_DISK)
     if result:
         raise OSError(result, "cannot watch the log's descriptor")
+    poller_set_work(loop.poll, help_with_request, loop)
     start_snapshot_threads(loop)
     return loop_resume(loop, name)
 

@@ -188,21 +188,26 @@ cdef vector[Message] *defer_messages(Loop *loop) except NULL nogil:
     return &loop.disk.deferred.back().messages
 
 
-cdef int writes_completed(Loop *loop) except -1 nogil:
-    """Something became durable: send the messages that waited for it, then tell the core."""
-    cdef uint8_t[8] nothing
+cdef int take_durable(Loop *loop, Event *event) except -1 nogil:
+    """Queue the messages that waited for what is durable now. Return 1 if there is an event for the core."""
     cdef Durable durable
-    cdef Event event
-    c_read(loop.disk.fd, nothing, 8)
     collect_durable(loop, &durable)
     while not loop.disk.deferred.empty() and loop.disk.deferred.front().ticket <= loop.disk.durable_ticket:
         send_messages(loop, &loop.disk.deferred.front().messages)
         loop.disk.deferred.pop_front()
-    if durable.ticket:
-        event.type = PERSISTED
-        event.ticket = durable.ticket
-        event.index = durable.index
-        event.term = durable.term
+    event.type = PERSISTED
+    event.ticket = durable.ticket
+    event.index = durable.index
+    event.term = durable.term
+    return durable.ticket != 0
+
+
+cdef int writes_completed(Loop *loop) except -1 nogil:
+    """Something became durable: send the messages that waited for it, then tell the core."""
+    cdef uint8_t[8] nothing
+    cdef Event event
+    c_read(loop.disk.fd, nothing, 8)
+    if take_durable(loop, &event):
         loop_step(loop, &event)
     return report_room(loop)
 

@@ -552,8 +552,10 @@ cdef int wake_waiters(Loop *loop) except -1 nogil:
                 del waiter
             elif answer_await(loop, waiter, False):
                 del waiter
+        queries.woken += queries.due.size()
         queries.due.clear()
         while not queries.by_revision.empty() and dereference(queries.by_revision.begin()).first <= applied_revision(loop.store):
+            queries.woken += 1
             retry_waiter(loop, dereference(queries.by_revision.begin()).second)
     queries.seen_position = history.end
     queries.seen_revision = applied_revision(loop.store)

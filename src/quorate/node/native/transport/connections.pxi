@@ -25,10 +25,13 @@ cdef inline uint64_t connection_token(const Connection *connection, uint32_t slo
     return (<uint64_t>connection.generation << 32) | (TOKEN_SLOTS + slot)
 
 
-cdef int queue_connection(Peers *peers, uint32_t slot) except -1 nogil:
+cdef int queue_connection(Peers *peers, uint32_t slot, uint8_t urgency=URGENCY_NOW) except -1 nogil:
     """Remember that a connection has new output."""
-    if not peers.connections[slot].queued:
-        peers.connections[slot].queued = True
+    cdef Connection *connection = &peers.connections[slot]
+    connection.urgency = max(connection.urgency, urgency) if connection.queued else urgency
+    peers.has_new_request = peers.has_new_request or urgency == URGENCY_MAJORITY
+    if not connection.queued:
+        connection.queued = True
         peers.unsent.push_back(slot)
     return 0
 

@@ -125,6 +125,8 @@ cdef uint64_t peers_deadline(Peers *peers) noexcept nogil:
             due = min(due, peers.connections[i].proof_due)
     if peers.listen_again_at:
         due = min(due, peers.listen_again_at)
+    if peers.window_until:
+        due = min(due, peers.window_until)
     return due
 
 
@@ -296,7 +298,10 @@ cdef int send_message(Peers *peers, const Message *message, uint64_t now) except
     if peer.asked_at == 0 and expects_answer(message):
         peer.asked_at = now
     peers.urgent = peers.urgent or not message.quiet
-    queue_connection(peers, peer.outgoing)
+    if message.type == APPEND_ENTRIES or message.type == HEARTBEAT:
+        queue_connection(peers, peer.outgoing, URGENCY_NEWS if message.quiet else URGENCY_MAJORITY)
+    else:
+        queue_connection(peers, peer.outgoing)
     return PEERS_QUEUED
 
 
