@@ -22,6 +22,10 @@ item costs a constant number of requests, however many consumers there are. If t
 unclaimed because its process is paused, the next one takes the item and removes the paused one from the line. That
 consumer still gets an item when it continues, but the others no longer wait for it.
 
+A consumer looks for the first free item with a linearizable read, because an earlier item may just have been returned.
+But if a local read shows no earlier item at all, none can be returned, and one that appears later was put at the same
+time. So a consumer that had the front of the queue to itself the last time tries a local read first.
+
 The items that consumers work on are at the front of the queue. A consumer does not read past them each time. It
 guesses where the free items begin, and counts the keys before that place: if there are twice as many below ``i/`` as
 below ``d/``, each of these items has a claim.
@@ -165,7 +169,7 @@ def _release_claim(name: Name, client_session: ClientSession, item: bytes, token
 class WorkQueue:
     """What a queue does."""
 
-    __slots__ = ("_numbers", "_producer_tokens", "context", "free_from", "lease", "name")
+    __slots__ = ("_numbers", "_producer_tokens", "context", "free_from", "has_free_front", "lease", "name")
 
     def __init__(self, context: RecipeContext, name: Key, lease: float) -> None:
         self.context = context
@@ -174,6 +178,7 @@ class WorkQueue:
         self._producer_tokens: dict[int, bytes] = {}  # tokens by pid, so that forks do not overwrite each other's items
         self._numbers = itertools.count(1)
         self.free_from = b""  # consumers worked on all items before this name when one looked last
+        self.has_free_front = False  # the very first item was free then
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(NOT_PICKLED)
@@ -288,6 +293,7 @@ class Consumer:
         self.client_session: ClientSession | None = None
         self.place: Place | None = None  # in the line of consumers that wait
         self.claiming: tuple[bytes, bytes] | None = None  # the item and the token of a claim that may have succeeded
+        self.has_free_front = False  # its own last search found the very first item
 
     def _query_seconds(self) -> float:
         return query_seconds(self.context, self.deadline)
@@ -301,7 +307,10 @@ class Consumer:
             client_session = self.context.backend.pooled(self.lease)
             if client_session is not self.client_session:
                 self.client_session, self.place, paused = client_session, None, []
-            item, revision = yield from self._first_free(local and time.monotonic() < self.deadline)
+            is_first_look = not local and not attempts and self.queue.has_free_front
+            item, revision = yield from self._first_free(is_first_look or (local and time.monotonic() < self.deadline))
+            if is_first_look and not self.has_free_front:
+                item, revision = yield from self._first_free(False)
             local = True
             try:
                 if item is not None:
@@ -310,7 +319,7 @@ class Consumer:
                         return delivery
                     attempts += 1
                     local = False
-                if time.monotonic() >= self.deadline:
+                if time.monotonic() >= self.deadline and not (is_first_look and self.has_free_front):
                     yield from self.name.check(self._query_seconds())
                     self.withdraw()
                     return None
@@ -359,9 +368,9 @@ class Consumer:
         start, end = self.name.span(b"i/")
         skip = len(start)
         last: bytes | None = None  # the next row shows whether this item has a claim
-        revision = 0
+        revision, service = 0, backend.capabilities.service
         # ZooKeeper and Consul send all names below a prefix anyway.
-        limit = PAGE_ROWS if backend.capabilities.service in ("quorate", "etcd", "postgresql") else 0
+        limit = PAGE_ROWS if service in ("quorate", "etcd", "postgresql") else 0
         while True:
             page = yield from backend.range(start, end, limit, local, self._query_seconds(), keys_only=True)
             for row in page.rows:
@@ -381,6 +390,9 @@ class Consumer:
                             start, last = self.name.key(b"i/" + resume), None
                     limit *= 4
                     continue
+            self.queue.has_free_front = self.has_free_front = (
+                last is not None and not revision and last == page.rows[0].key[skip:] and service == "quorate"
+            )
             if page.rows:
                 self.queue.free_from = max(self.queue.free_from, last or page.rows[-1].key[skip:] + b"\0")
             return last, revision or page.revision

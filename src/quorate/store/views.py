@@ -72,6 +72,7 @@ class ResultFlag(IntFlag):
     SHORT = 16
 
 
+_has: Final = int.__and__  # the operators of an IntFlag run in Python
 _STATUSES: Final = {int(status): status for status in Status}
 _FLAGS: Final = tuple(ResultFlag(flags) for flags in range(32))
 
@@ -163,20 +164,20 @@ class Result:
 
     @property
     def granted(self) -> bool:
-        return ResultFlag.GRANTED in self.flags
+        return _has(self.flags, ResultFlag.GRANTED) != 0
 
     @property
     def replayed(self) -> bool:
-        return ResultFlag.REPLAYED in self.flags
+        return _has(self.flags, ResultFlag.REPLAYED) != 0
 
     @property
     def succeeded(self) -> bool:
         """Whether a transaction took its first branch."""
-        return ResultFlag.SUCCEEDED in self.flags
+        return _has(self.flags, ResultFlag.SUCCEEDED) != 0
 
     @property
     def more(self) -> bool:
-        return ResultFlag.MORE in self.flags
+        return _has(self.flags, ResultFlag.MORE) != 0
 
 
 @dataclass(slots=True, unsafe_hash=True)
