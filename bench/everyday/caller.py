@@ -126,8 +126,8 @@ def caller_of(place: dict[str, Any]) -> Iterator[Caller]:
         yield Caller(lambda: redis.Redis("127.0.0.1", place["port"]), open_redis)
     elif "name" in place:
         name = place["name"]
-        config = LEADER if name == "a" else FOLLOWER
-        with quorate.Node(name, members=place["members"], data_dir=f"{place['folder']}/{name}", config=config) as node:
+        options: dict[str, Any] = {"config": LEADER if name == "a" else FOLLOWER, "shared": name == "c"}
+        with quorate.Node(name, members=place["members"], data_dir=f"{place['folder']}/{name}", **options) as node:
 
             async def open_embedded() -> Any:
                 return client_of(node)

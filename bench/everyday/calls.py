@@ -188,6 +188,18 @@ def enter_and_leave(barrier: Any, value: bytes) -> Steps[None]:
     yield barrier.leave()
 
 
+def cached(method: Callable[[Any], Any]) -> Setup:
+    def setup(client: Any, name: str, value: bytes) -> Steps[Callable[[], Any]]:
+        async def load_in_task(key: int) -> bytes:
+            return value
+
+        cache = client.cache(name, load_in_task if hasattr(client, "__aenter__") else lambda key: value)
+        yield cache.get(7)
+        return lambda: method(cache)
+
+    return setup
+
+
 def register(client: Any, name: str, value: bytes) -> Steps[None]:
     registration = yield client.services.register(name, "127.0.0.1", 8000)
     yield registration.close()
@@ -235,6 +247,9 @@ MAIN = {
 
 CALLS = MAIN | {
     "local `get`": LOCAL_GET,
+    "local `get` with `max_age`": LOCAL_GET._replace(
+        quorate=on_key(lambda c, key, _: c.get(key, consistency="local", max_age=1))
+    ),
     "`get` of 100 kB": GET._replace(value_bytes=LARGE),
     "local `get` of 100 kB": LOCAL_GET._replace(value_bytes=LARGE),
     "`range` of 20 keys": Call(on_keys(lambda c, keys, _: c.range(prefix=prefix_of(keys))), MGET, round_trips=1),
@@ -294,5 +309,11 @@ CALLS = MAIN | {
     "`register` and `close` of a service": Call(on_name(register), commits=2),
     "`discover`": Call(on_service(lambda services, name: services.discover(name)), round_trips=1),
     "`pick`": Call(on_service(lambda services, name: services.pick(name))),
+    "`hit` of a limiter": Call(
+        on_recipe(lambda c, name: c.limiter(name, rate=10**7), lambda limiter, _: limiter.hit("customer")),
+        MAIN["`increment` with a ttl"].redis,
+    ),
+    "`get` of a cache": Call(cached(lambda cache: cache.get(7)), GET.redis),
+    "`invalidate` of a cache": Call(cached(lambda cache: cache.invalidate(8)), commits=2),
     "`status`": Call(on_name(lambda c, name, _: c.status()), on_name(lambda r, name, _: r.info())),
 }

@@ -3,6 +3,7 @@
 The columns take turns, so that a change in the machine's speed affects all of them. *Redis* syncs each write, and
 *Redis, each second* has its usual setting, which can lose a second of acknowledged writes. The *floor* is what this
 machine takes without any protocol, for the round trips and the three writes to one disk that a call needs.
+The *shared follower* is the process that runs a node with `shared=True`.
 """
 
 from __future__ import annotations
@@ -27,9 +28,10 @@ from everyday import calls
 from everyday.caller import serve
 from quorate.testing.processes import reserve_port
 
-LEADER, FOLLOWER, SOCKET = "embedded leader", "embedded follower", "socket"
+LEADER, FOLLOWER, SHARED, SOCKET = "embedded leader", "embedded follower", "shared follower", "socket"
 REDIS = {"Redis": "always", "Redis, each second": "everysec"}
 FLOOR_WRITES = 300
+WARM_UP_TURNS = 10
 
 
 class Column(NamedTuple):
@@ -40,6 +42,8 @@ class Column(NamedTuple):
 
 type Row = dict[str, dict[str, list[float]]]
 """The figure of each round, by what it measures and by column."""
+type Floors = dict[int, dict[str, Any]]
+"""One round of the floor, by the size of a value."""
 
 
 def start_caller(stack: ExitStack, **place: Any) -> subprocess.Popen[str]:
@@ -56,6 +60,7 @@ def start_quorate(stack: ExitStack, folder: str) -> dict[str, Column]:
     return {
         LEADER: Column(nodes[0], pids),
         FOLLOWER: Column(nodes[1], pids),
+        SHARED: Column(nodes[2], pids),
         SOCKET: Column(remote, [*pids, remote.pid]),
     }
 
@@ -91,6 +96,10 @@ def measure(columns: dict[str, Column], call: str, face: str, callers: int, opti
     columns = {title: column for title, column in columns.items() if title not in REDIS or calls.CALLS[call].redis}
     for column in columns.values():
         order(column, call=call, face=face, callers=callers)
+    if calls.CALLS[call].value_bytes == calls.LARGE and calls.CALLS[call].commits:
+        # Until the log's tail and the history are full, each large value takes new memory.
+        for column in (columns[title] for title in (LEADER, *REDIS) if title in columns):
+            order(column, seconds=WARM_UP_TURNS * options.turn)
     for _ in range(options.rounds):
         for title, column in columns.items():
             wakeups, processor = sum(map(count_wakeups, column.pids)), sum(map(processor_seconds, column.pids))
@@ -103,43 +112,30 @@ def measure(columns: dict[str, Column], call: str, face: str, callers: int, opti
     return row
 
 
-def floor_of(call: calls.Call, floors: dict[int, dict[str, Any]]) -> str:
+def floor_of(call: calls.Call, floors: Floors) -> float:
     """The floor's own client has a socket, which an embedded leader does not need. One write carries the value."""
     small, sized = floors[calls.SMALL], floors[call.value_bytes]
     writes = [sized, *[small] * (call.commits - 1)][: call.commits]
     total = sum(write["p50_us"] - write["echo_p50_us"] for write in writes) + call.round_trips * small["echo_p50_us"]
-    return f"{total:,.0f}" if total else "–"
+    return float(total)
 
 
-def figure(rounds: list[float], has_range: bool = False) -> str:
-    form = ",.1f" if rounds and statistics.median(rounds) < 30 else ",.0f"
-    return spread(rounds if has_range or not rounds else [statistics.median(rounds)], form)
+def figure(rounds: list[float]) -> str:
+    return spread(rounds, ",.1f" if rounds and statistics.median(rounds) < 30 else ",.0f")
 
 
-def ratio(row: Row, column: str, base: str) -> str:
-    """Compare each round with its own neighbor."""
-    ratios = [ours / theirs for ours, theirs in zip(row["time"][column], row["time"][base], strict=False)]
-    return f"{statistics.median(ratios):.2f}" if ratios else "–"
-
-
-def print_tables(rows: dict[str, Row], titles: list[str], floors: dict[int, dict[str, Any]] | None) -> None:
-    head = ["call", *titles, *(["floor"] if floors else []), "leader / Redis"]
-    lines = [
-        [
-            call,
-            *(figure(row["time"][title], has_range=True) for title in titles),
-            *([floor_of(calls.CALLS[call], floors)] if floors else []),
-            ratio(row, LEADER, "Redis"),
-        ]
-        for call, row in rows.items()
-    ]
-    print(table(head, lines), end="\n\n")
-    print("Processor time of all processes in µs, and after the slash their wake-ups, for each call:\n")
-    lines = [
-        [call, *(f"{figure(row['processor'][title])} / {figure(row['wakeups'][title])}" for title in titles)]
-        for call, row in rows.items()
-    ]
-    print(table(["cost of a call", *titles], lines).replace("– / –", "–"), end="\n\n", flush=True)
+def print_tables(rows: dict[str, Row], titles: list[str], floors: list[Floors]) -> None:
+    lines = []
+    for call, row in rows.items():
+        times = row["time"]
+        floor = [micros for each in floors if (micros := floor_of(calls.CALLS[call], each))]
+        ratios = [ours / theirs for ours, theirs in zip(times[LEADER], times["Redis"], strict=False)]
+        cells = [figure(times[title]) for title in titles] + [figure(floor)] * bool(floors)
+        lines.append([call, *cells, spread(ratios, ".2f")])
+    print(table(["call", *titles, *["floor"] * bool(floors), "leader / Redis"], lines), end="\n\n")
+    for measure, head in ("processor", "processor time of all processes, µs"), ("wakeups", "wake-ups of threads"):
+        lines = [[call, *(figure(row[measure][title]) for title in titles)] for call, row in rows.items()]
+        print(table([head, *titles], lines), end="\n\n", flush=True)
 
 
 def parse_options() -> argparse.Namespace:
@@ -175,7 +171,8 @@ def main() -> None:
         folder = stack.enter_context(tempfile.TemporaryDirectory(dir=options.dir))
         print(machine(folder), end="\n\n")
         floor = Floor(folder)
-        floors = {size: floor.run(1, FLOOR_WRITES, size) for size in (calls.SMALL, calls.LARGE)}
+        sizes = calls.SMALL, calls.LARGE
+        floors = [{size: floor.run(1, FLOOR_WRITES, size) for size in sizes} for _ in range(options.rounds)]
         columns = start_quorate(stack, folder)
         if not options.no_redis:
             columns |= {title: start_redis(stack, folder, fsync) for title, fsync in REDIS.items()}
@@ -190,5 +187,5 @@ def main() -> None:
                     print(f"With {face}, one call at a time. The median in µs:\n")
                 else:
                     print(f"With {face}, {callers} calls at a time. The µs from the end of one call to the next:\n")
-                print_tables(rows, list(columns), floors if callers == 1 else None)
-        print(describe_floor(floors[calls.SMALL]))
+                print_tables(rows, list(columns), floors if callers == 1 else [])
+        print(describe_floor(floors[-1][calls.SMALL]))
