@@ -67,9 +67,9 @@ def test_running_load_that_survives_an_invalidation_is_caught(monkeypatch: pytes
 def test_missed_invalidation_that_goes_unnoticed_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     apply = CacheLease._apply
 
-    def trusting_apply(self: CacheLease, slot: int, revision: int, value: bytes, is_put: bool) -> bool:
+    def trusting_apply(self: CacheLease, slot: int, revision: int, value: bytes) -> bool:
         self.revisions[slot] = invalidations.Invalidation.decode(value).previous
-        apply(self, slot, revision, value, is_put)
+        apply(self, slot, revision, value)
         return True
 
     monkeypatch.setattr(CacheLease, "_apply", trusting_apply)

@@ -28,7 +28,7 @@ from quorate.recipes._entries import Entries
 from quorate.recipes.cache_rows import MEMBERS, SLOT_NAMES, SLOTS, Invalidation, encode_confirmation
 from quorate.recipes.names import THIS_SESSION, Name, wait_for_events
 from quorate.store import commands
-from quorate.store.views import EventKind, Result
+from quorate.store.views import EventKind, Result, WatchEvent
 
 __all__ = ["CacheLease"]
 
@@ -181,12 +181,11 @@ class CacheLease:
                 if page is None:
                     continue
                 if page.compacted:
-                    return
-                revision = max(revision, page.complete)
-                is_awaited = False
-                for event in page.events:
-                    if (slot := self._slots.get(event.name)) is not None:
-                        is_awaited |= self._apply(slot, event.revision, event.value, event.kind is EventKind.PUT)
+                    revision, is_awaited = (yield from self._read_slots()), True
+                else:
+                    revision, is_awaited = max(revision, page.complete), False
+                    for event in page.events:
+                        is_awaited |= self._apply_event(event)
                 if is_awaited:
                     # Waiting for the answer would wake this thread once more for each invalidation.
                     yield from self._check_confirmation()
@@ -196,13 +195,17 @@ class CacheLease:
         finally:
             self._end(session)
 
-    def _apply(self, slot: int, revision: int, value: bytes, is_put: bool) -> bool:
-        """Drop the keys of an invalidation. Return whether its writer may be waiting."""
-        if is_put and revision <= self.revisions[slot]:
+    def _apply_event(self, event: WatchEvent) -> bool:
+        slot = self._slots.get(event.name)
+        if slot is None or event.revision <= self.revisions[slot]:
             return False
+        return self._apply(slot, event.revision, event.value) if event.kind is EventKind.PUT else self._apply(slot, 0)
+
+    def _apply(self, slot: int, revision: int, value: bytes = b"") -> bool:
+        """Drop the keys of a slot's new value, or all if it is deleted. Return whether its writer may be waiting."""
         invalidation = Invalidation.decode(value)
-        is_complete = is_put and invalidation.previous == self.revisions[slot]
-        self.revisions[slot] = revision if is_put else 0
+        is_complete = invalidation.previous == self.revisions[slot]
+        self.revisions[slot] = revision
         if is_complete and invalidation.writer == self._writer:
             return False  # the call has dropped the keys, and does not wait for its own process
         if is_complete and invalidation.keys is not None:
@@ -212,11 +215,14 @@ class CacheLease:
         return invalidation.is_awaited or not is_complete
 
     def _read_slots(self) -> Flow[int]:
-        """Read the revisions of the slots. Return the revision after which to follow them."""
+        """Apply the slots that have changed. Return the revision after which to follow them."""
         start, end = self._name.span(SLOTS)
         page = yield from self._context.backend.range(start, end, 0, False, self._context.timeout)
-        revisions = {row.key: row.mod_revision for row in page.rows}
-        self.revisions = [revisions.get(key, 0) for key in self._slots]
+        rows = {row.key: (row.mod_revision, row.value) for row in page.rows}
+        for key, slot in self._slots.items():
+            revision, value = rows.get(key, (0, b""))
+            if revision != self.revisions[slot]:
+                self._apply(slot, revision, value)
         return page.revision
 
     def _confirmation_for(self, key: bytes) -> bytes:
