@@ -97,7 +97,7 @@ class Line:
 def test_encode_a_record(benchmark: Any, is_checked: bool) -> None:
     codec = Codec()
     encode = Checks(codec).encoder(Line, codec.decoder(Line)) if is_checked else codec.encode
-    assert codec.decoder(Line).decode(benchmark(encode, Line("tea", 2))) == Line("tea", 2)
+    assert codec.decoder(Line)(benchmark(encode, Line("tea", 2))) == Line("tea", 2)
 
 
 def test_encode_a_head(benchmark: Any) -> None:

@@ -53,7 +53,7 @@ def _has_constraints(annotation: Any, seen: list[Any]) -> bool:
     if annotation in seen or class_of(annotation) is Literal or models.is_pydantic(class_of(annotation)):
         return False
     seen.append(annotation)
-    if get_origin(annotation) is Annotated and any(map(models.is_constraint, annotation.__metadata__)):
+    if get_origin(annotation) is Annotated and models.constraints_in(annotation.__metadata__):
         return True
     if models.is_pydantic_dataclass(class_of(annotation)):
         return True
@@ -82,9 +82,9 @@ class _Compiler:
     def _build(self, annotation: Any) -> Constrain:
         if get_origin(annotation) is Annotated:
             inner = self.compile(annotation.__origin__) or _unchanged
-            if not (metadata := list(filter(models.is_constraint, annotation.__metadata__))):
+            if not (metadata := models.constraints_in(annotation.__metadata__)):
                 return inner
-            validate = models.validator_of(Annotated[annotation.__origin__, *metadata])
+            validate = models.validator_of(annotation.__origin__, metadata)
             return lambda value: _validated(validate, inner(value))
         if alternatives := unwrap(annotation):
             return self._union(alternatives)
@@ -160,8 +160,10 @@ def _constrain_fields(checks: list[tuple[Field, Constrain]], record: Any) -> Any
             changes[field.name] = result
     if not changes:
         return record
-    if isinstance(record, (dict, tuple)):
-        return record | changes if isinstance(record, dict) else copy.replace(record, **changes)
+    if isinstance(record, dict):
+        return record | changes
+    if hasattr(record, "_replace"):  # a NamedTuple
+        return record._replace(**changes)
     record = copy.copy(record)
     for name, value in changes.items():
         set_field(record, name, value)

@@ -139,7 +139,7 @@ def find_lost_subclasses(value: Any, copy: Any, annotation: Any) -> Iterator[str
     for _, _, column, _ in differences("", value, copy, annotation=annotation):
         cls, base = type(column.lefts[0]), type(column.rights[0])
         if is_record(base) and issubclass(cls, base):
-            kept = {field.name for field in fields_of(base)}.union(getattr(column.rights[0], "model_extra", 0) or ())
+            kept = {field.name for field in fields_of(base)}.union(getattr(column.rights[0], "model_extra", None) or ())
             if lost := [field.name for field in fields_of(cls) if field.name not in kept]:
                 yield (
                     f"{cls.__name__} would arrive as {base.__name__}, without {', '.join(lost)}: annotate it as "

@@ -13,21 +13,21 @@ import itertools
 import operator
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from pathlib import PurePath
-from types import SimpleNamespace
-from typing import Any, Final, TypeAlias, get_args, get_origin, get_type_hints
+from types import GenericAlias, SimpleNamespace
+from typing import Annotated, Any, Final, TypeAlias, get_args, get_origin, get_type_hints
 from uuid import UUID
 
 from quorate.engine.slot import Turn
 from quorate.errors import ConfigError
 
 __all__ = [
-    "InvalidModel", "Omit", "dataclass_validator_of", "dump", "dump_bare", "exclusions", "has_serializer",
-    "has_two_dumps", "is_bare_secret", "is_constraint", "is_excluded", "is_field_info", "is_generated", "is_model",
+    "InvalidModel", "Omit", "constraints_in", "dataclass_validator_of", "dump", "dump_bare", "exclusions",
+    "has_serializer", "has_two_dumps", "is_bare_secret", "is_excluded", "is_field_info", "is_generated", "is_model",
     "is_pydantic", "is_pydantic_dataclass", "is_secret", "opaque_parts", "runs_own_code", "validate", "validator_of",
 ]  # fmt: skip
 
@@ -42,6 +42,12 @@ _IMMUTABLE: Final = (date, time, timedelta, Decimal, UUID, Enum)
 _ENCODABLE: Final = (*_IMMUTABLE, bytearray)
 
 _EXCLUSIONS: Final = frozenset({"serialization_exclude", "serialization_exclude_if"})
+_SERIALIZERS: Final = ("PlainSerializer", "WrapSerializer")
+_NOT_CONSTRAINTS: Final = (
+    *_SERIALIZERS, "SerializeAsAny", "WithJsonSchema", "Examples", "SkipJsonSchema", "Tag", "Discriminator", "Json",
+    "EncodedBytes", "EncodedStr",
+)  # fmt: skip
+"""These arguments of ``Annotated`` only say how pydantic reads, writes or documents a value."""
 _LIBRARIES: Final = ("pydantic", "ipaddress", "pathlib")
 """The modules of the functions with which pydantic validates its own types."""
 _build_lock: Final = Turn()
@@ -80,15 +86,23 @@ def is_field_info(value: Any) -> bool:
     return hasattr(value, "default_factory") and hasattr(value, "is_required")
 
 
-def is_constraint(metadata: Any) -> bool:
-    """Return whether pydantic validates a value by this argument of ``Annotated``."""
-    if is_field_info(metadata):
-        return any(map(is_constraint, metadata.metadata))
-    if type(metadata).__module__ in ("pydantic.functional_serializers", "pydantic.json_schema"):
-        return False
-    is_annotated_type = any(base.__module__ == "annotated_types" for base in type(metadata).__mro__)
-    is_of_pydantic = type(metadata).__module__.startswith("pydantic.") and not inspect.isclass(metadata)
-    return is_annotated_type or is_of_pydantic or hasattr(metadata, "__get_pydantic_core_schema__")
+def constraints_in(metadata: Iterable[Any]) -> list[Any]:
+    """Return the arguments of ``Annotated`` by which pydantic validates a value that has its type already."""
+    items = [one for item in metadata for one in (item.metadata if is_field_info(item) else [item])]
+    has_serializer = any(type(item).__name__ in _SERIALIZERS for item in items)
+    # Validators that precede the type's own then read the output of that serializer.
+    ignored = (
+        (*_NOT_CONSTRAINTS, "PlainValidator", "BeforeValidator", "WrapValidator")
+        if has_serializer
+        else _NOT_CONSTRAINTS
+    )
+    return [item for item in items if _is_for_pydantic(item) and type(item).__name__ not in ignored]
+
+
+def _is_for_pydantic(metadata: Any) -> bool:
+    packages = {base.__module__.partition(".")[0] for base in type(metadata).__mro__}
+    is_own = hasattr(metadata, "__get_pydantic_core_schema__") and not inspect.isclass(metadata)
+    return is_own or not packages.isdisjoint(("annotated_types", "pydantic"))
 
 
 _is_model_class: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=1024)(is_model)
@@ -407,17 +421,23 @@ def validate(annotation: Any, data: Any, *, by_alias: bool = False) -> Any:
     return _validate(lambda: _adapter(annotation).validate_python(data, strict=False, by_name=True, by_alias=by_alias))
 
 
-def validator_of(annotation: Any) -> Callable[[Any], Any]:
-    """Return a function that applies the constraints of an ``Annotated`` type to a decoded value. Raises TypeError.
+def validator_of(annotation: Any, constraints: list[Any]) -> Callable[[Any], Any]:
+    """Return a function that applies constraints to a decoded value of a type. Raises TypeError.
 
     That function raises as :func:`validate` does.
     """
     try:
         import pydantic
     except ImportError:
-        raise TypeError(f"{annotation} needs pydantic: install it, or write the limits with msgspec.Meta") from None
-    # Only a wrapper can have a configuration if the type itself is a class with fields.
-    adapter = pydantic.TypeAdapter(tuple[annotation], config={"arbitrary_types_allowed": True})  # type: ignore[valid-type]
+        raise TypeError(
+            f"the constraint {constraints[0]} needs pydantic: install it, or write the limits with msgspec.Meta"
+        ) from None
+    for base in annotation, Any:  # pydantic cannot resolve every name in the type, which the value has anyway
+        # Only a wrapper can have a configuration if the type itself is a class with fields.
+        wrapper = GenericAlias(tuple, (Annotated[base, *constraints],))
+        adapter: Any = pydantic.TypeAdapter(wrapper, config={"arbitrary_types_allowed": True})
+        if adapter.pydantic_complete:
+            break
     return lambda value: _validate(lambda: adapter.validator.validate_python((value,)), skipped=1)[0]
 
 
@@ -479,7 +499,7 @@ def has_serializer(cls: Any, name: str) -> bool:
     pending = [field.annotation, *field.metadata]
     for part in pending:
         pending += get_args(part)
-    return any(type(part).__name__ in ("PlainSerializer", "WrapSerializer") for part in pending)
+    return any(type(part).__name__ in _SERIALIZERS for part in pending)
 
 
 def opaque_parts(annotation: Any) -> Iterator[str]:

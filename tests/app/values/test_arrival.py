@@ -6,7 +6,7 @@ import random
 from collections.abc import AsyncIterator
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from typing import Any, TypedDict
+from typing import Annotated, Any, TypedDict
 from uuid import UUID, uuid4
 
 import httpx
@@ -105,6 +105,12 @@ def test_plain_data_has_no_flags():
 
 class Color(enum.Enum):
     RED = "red"
+
+
+def test_subclass_of_str_is_no_key():
+    with pytest.raises(InvalidArgument, match="the key is a Region, and not plain text"):
+        Profile.__quorate__.encode_key(enum.StrEnum("Region", "eu").eu)
+    assert Profile.__quorate__.encode_key(codec.decode(codec.encode(SecretStr("eu")))) == b"eu"
 
 
 def test_enum_for_a_parameter_without_an_annotation_is_refused():
@@ -211,6 +217,11 @@ def test_secret_without_an_annotation_is_usable_and_stays_hidden_when_it_is_pass
     shapes = Shapes(codec, [Parameter("value", 0, Any)])
     assert codec.digest(received) == codec.digest(to_json(data))
     assert shapes.of([[received, Payment(1)]]) == shapes.of([[to_json(data), Payment(1)]])
+
+
+def test_excluded_field_of_a_dataclass_is_hidden_without_an_annotation():
+    row = dataclasses.make_dataclass("Row", [("name", str), ("pin", Annotated[str, Field(exclude=True)])])
+    assert show(method(Any).encode_result({"row": row("anna", "4711")})) == {"row": {"name": "anna", "pin": MASK}}
 
 
 app, heard = q.App("arrival"), []

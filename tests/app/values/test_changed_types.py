@@ -17,7 +17,7 @@ import quorate.app as q
 from quorate import InvalidArgument
 from quorate.app.core.records.call_id import CallId
 from quorate.app.core.records.head import Result
-from quorate.app.model.methods import Method, starts_run
+from quorate.app.model.methods import Method
 from quorate.app.values.codec import Codec
 
 STRUCTS = {"struct": {}, "array": {"array_like": True}, "renamed": {"rename": "upper"}, "tagged": {"tag": True}}
@@ -27,11 +27,11 @@ HASHABLE = [*STRUCTS, "attrs", "dataclass", "tuple"]
 REQUIRED = object()
 
 
-def method_for(annotation, *, is_start=False):
+def method_for(annotation):
     async def take(self, order): ...
 
     take.__annotations__ = {"order": annotation, "return": annotation}
-    return Method("Shop", "take", q.call(idempotent=True)(starts_run(take) if is_start else take), Codec())
+    return Method("Shop", "take", q.call(idempotent=True)(take), Codec())
 
 
 class Sent(NamedTuple):
@@ -361,10 +361,3 @@ def test_nested_call_must_repeat_its_generated_values():
     for is_nested in False, True:
         shapes[is_nested] = {method.digests.shape((Payment(cents=1),), {}, is_nested) for _ in range(2)}
     assert (len(shapes[False]), len(shapes[True])) == (1, 2)
-
-
-def test_receiver_that_does_not_know_the_notes_of_a_start_ignores_them():
-    start, payment = method_for(Payment, is_start=True), Payment(cents=1)
-    data = start.encode_message((payment,), {})
-    assert data != method_for(Payment).encode_arguments((payment,), {})
-    assert method_for(Payment).receive_arguments(data, start.signature) == (payment,)

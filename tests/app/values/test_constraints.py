@@ -92,6 +92,18 @@ def test_validator_normalizes_an_argument():
     assert transfer({" A": 1}, dict[Email, int]) == {"a": 1}
 
 
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (pydantic.JsonValue, {"a": [1]}), (pydantic.Json[list[int]], [1]), (pydantic.Base64Bytes, b"\xff"),
+        (Annotated[int, "a remark"], 1), (pydantic.StrictInt, 1), (pydantic.SkipValidation[int], 1),
+        (Annotated[list[str], pydantic.BeforeValidator(str.split), pydantic.PlainSerializer(" ".join)], ["a"]),
+    ],
+)  # fmt: skip
+def test_annotation_that_only_describes_an_encoding_is_no_constraint(annotation, value):
+    assert transfer(value, annotation) == value
+
+
 def test_new_constraint_leaves_stored_values_readable():
     codec = Codec()
     assert codec.decoder_for(Line).decode(codec.encode(Line(0))) == Line(0)

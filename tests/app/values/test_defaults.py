@@ -78,18 +78,15 @@ def test_valid_argument_is_not_taken_for_the_default(annotation, default, value)
     assert type(tasks[0].arguments["value"]) is type(value)
 
 
-def test_value_that_its_codec_encodes_as_none_is_not_taken_for_the_default(caplog):
+def test_value_that_its_codec_encodes_as_none_is_not_taken_for_the_default():
     class Discount:
         def __init__(self, percent):
             self.percent = percent
 
     app = q.App("shop")
     app.codec(Discount, encode=lambda discount: discount.percent, decode=Discount)
-    task = app.task(function_with(Discount, None))
-    with capture(app) as tasks:
-        task.enqueue(Discount(None))
-    assert type(tasks[0].arguments["value"]) is Discount
-    assert "its codec turns the default None into an object" in caplog.text
+    with pytest.raises(ConfigError, match="its codec turns the default None into an object"):
+        app.task(function_with(Discount, None))
 
 
 def test_default_is_sent_with_a_codec_that_is_declared_later():

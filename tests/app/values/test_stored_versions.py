@@ -2,10 +2,11 @@
 
 import dataclasses
 from typing import Any
+from uuid import UUID, uuid4
 
 import msgspec
 import pytest
-from pydantic import BaseModel, create_model, model_validator
+from pydantic import BaseModel, Field, create_model, model_validator
 
 import quorate.aio
 import quorate.app as q
@@ -226,6 +227,18 @@ async def test_waiting_tasks_and_runs_meet_a_new_version():
             await becomes_stuck(task.at("noted"), "the argument 'note' has a value")
             await book.at("yen").signal(book.go, None)
             await becomes_stuck(book.at("yen"), "has the field 'currency', which Order lacks")
+
+
+def test_stored_start_that_lists_its_generated_fields_is_read():
+    order = create_model("Order", id=(UUID, Field(default_factory=uuid4)), cents=int)
+
+    @q.App("orders").workflow
+    class Ship(q.Workflow[list[order], None]):
+        async def run(self) -> None: ...
+
+    data = codec.encode([[{"id": UUID(int=1), "cents": 5}], {"generated": ["0.0.id"]}])
+    [[input]] = Ship.__quorate__.methods["start"].decode_arguments(data)
+    assert (input.id, input.model_fields_set) == (UUID(int=1), {"cents"})
 
 
 def test_task_that_was_stored_without_names_is_read_by_position():

@@ -101,7 +101,7 @@ def _instructions_of(member: Any) -> Iterator[dis.Instruction]:
     """Yield the instructions of a method or a property, and of the functions that it wraps or defines."""
     if isinstance(member, CodeType):
         yield from (step for step in dis.get_instructions(member) if step.opname != "EXTENDED_ARG")
-        parts = list(filter(inspect.iscode, member.co_consts))
+        parts: list[Any] = list(filter(inspect.iscode, member.co_consts))
     elif inspect.isfunction(member):
         parts = [member.__code__, getattr(member, "__wrapped__", None)]
     elif isinstance(member, property):

@@ -257,6 +257,10 @@ class Definition(BaseDefinition):
                 data = key.encode()
             except UnicodeEncodeError as error:
                 raise InvalidArgument(f"{self.name}.at({key!r}): the key is not valid UTF-8 ({error.reason})") from None
+        elif self.key_type is str and isinstance(key, str):
+            raise InvalidArgument(
+                f"{self.name}.at({key!r}): the key is a {type(key).__name__}, and not plain text: pass str(key)"
+            )
         elif self.key_type is type(None):
             if key is not None:
                 raise InvalidArgument(f"{self.name} has one activation and no key: write {self.name}.at()")

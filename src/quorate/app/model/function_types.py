@@ -14,7 +14,7 @@ from typing import Annotated, Any, Final, ParamSpecArgs, ParamSpecKwargs, final,
 
 from quorate.app.model.introspection import read_annotations
 from quorate.app.values.codec import Codec
-from quorate.app.values.defaults import admit_default, refused_defaults
+from quorate.app.values.defaults import admit_default, is_default_replaced, refused_defaults
 from quorate.errors import ConfigError
 from quorate.values import models
 from quorate.values.annotations import NO_DEFAULT, Field, ambiguities
@@ -117,7 +117,10 @@ class FunctionTypes:
         return [*parameters, ("the result", self.result)]
 
     def find_problems(self, *, is_early: bool = False) -> list[str]:
-        """Describe each type or default that cannot be encoded. With ``is_early``, skip the incomplete types."""
+        """Describe each type or default that cannot be encoded. With ``is_early``, skip the incomplete types.
+
+        Raises ConfigError for a default that would arrive as another value.
+        """
         problems = []
         for (part, annotation), parameter in zip(self._annotations(), [*self.parameters, None], strict=True):
             try:
@@ -127,6 +130,11 @@ class FunctionTypes:
                 texts = list(refused_defaults(parameter, self._codec, is_early=is_early)) if parameter else []
             except (AttributeError, NameError, TypeError, RuntimeError) as error:
                 texts = [str(error)]
+            if parameter and is_default_replaced(parameter, self._codec):
+                raise ConfigError(
+                    f"{self.shown}, {part}: its codec turns the default None into an object: add `| None` to its "
+                    "annotation"
+                )
             problems += [f"{self.shown}, {part}: {text}" for text in dict.fromkeys(texts)]
         return problems
 

@@ -37,7 +37,7 @@ from quorate.app.model.retry import Retry
 from quorate.app.values import flags
 from quorate.app.values.checks import Checks, Strictness
 from quorate.app.values.codec import Codec
-from quorate.app.values.generated import generated_paths, mark_generated
+from quorate.app.values.generated import mark_generated
 from quorate.app.values.hidden import conceal, conceal_error, needs_concealing
 from quorate.app.values.names import UnknownArgument, align, holds_arguments
 from quorate.app.values.signatures import dropped_arguments, places_of, signature_of
@@ -201,7 +201,7 @@ def stream[**P, R](function: Callable[P, AsyncIterator[R]], /) -> Callable[P, As
 
 
 def starts_run[**P, R](function: Callable[P, R], /, *, of_task: bool = False) -> Callable[P, R]:
-    """Mark a method that starts a run. Its callers also send which input fields came from a default factory."""
+    """Mark a method that starts a run. Its first parameter is the input."""
     setattr(function, _STARTS_RUN_ATTRIBUTE, "task" if of_task else "workflow")
     return function
 
@@ -261,7 +261,7 @@ def _constraining(decode: Callable[[Any], Any], constrain: Constrain | None) -> 
 
 
 class _GeneratedFields(msgspec.Struct):
-    """The paths of the fields that default factories have filled. It is sent after the arguments that start a run."""
+    """The paths of the fields that default factories have filled. See ``values/generated.py``."""
 
     generated: list[str]
 
@@ -329,8 +329,7 @@ class Method(BaseMethod):
         classes = [class_of(kind) for annotation in hints for kinds, _ in parts(annotation) for kind in kinds]
         self._has_records = any(map(is_record, classes))
         has_factories = any(one.factory for cls in classes if models.is_model(cls) for one in fields_of(cls))
-        self._sends_generated_paths: Final = self._starts_run and has_factories
-        self.signature = signature_of(self.parameters, codec, has_notes=self._sends_generated_paths)
+        self.signature = signature_of(self.parameters, codec)
         """Sent with the arguments, so that another version of this method can detect the values that it would drop."""
         self.digests: Final = ArgumentDigests(
             codec,
@@ -340,9 +339,6 @@ class Method(BaseMethod):
             has_records=self._has_records,
             has_factories=has_factories,
         )
-        if self._sends_generated_paths:
-            encode = self._encode_arguments
-            self._encode_arguments = lambda arguments: self._append_generated_paths(encode(arguments), arguments)
         self._type_of_arguments: Callable[..., Any] | None = None
         self._has_warned = False
 
@@ -404,10 +400,6 @@ class Method(BaseMethod):
             f"{self.shown}: arguments of {size} bytes are too long: at most {ARGUMENTS_BYTES_MAX} bytes fit; "
             "store the data elsewhere and pass a reference to it"
         )
-
-    def _append_generated_paths(self, data: bytes, arguments: tuple[Any, ...]) -> bytes:
-        paths = generated_paths(arguments) if self._sends_generated_paths else None
-        return self.encode((*_split(data), _GeneratedFields(paths))) if paths else data
 
     def _read_generated_paths(self, data: msgspec.Raw | bytes, arguments: tuple[Any, ...]) -> None:
         for raw in _split(data)[len(arguments) :][-1:]:
@@ -512,22 +504,23 @@ class Method(BaseMethod):
 
     def decode_arguments(self, data: msgspec.Raw | bytes) -> tuple[Any, ...]:
         """Decode arguments into the annotated types. Raises InvalidArgument with the name of the wrong one."""
+        arguments: tuple[Any, ...]
         try:
-            arguments: tuple[Any, ...] = self._decode_exact(data)
+            arguments = self._decode_exact(data)
             return arguments
         except msgspec.DecodeError:
             pass  # the caller has another version of the method, or an argument is wrong
         try:
             if self._starts_run and holds_arguments(cls := self.parameters[0].annotation):
-                input, *others = flags.items_of(bytes(data))
-                data = flags.build_array([align(input, cls), *others])
+                items = flags.items_of(bytes(data))
+                data = flags.build_array([*(align(input, cls) for input in items[:1]), *items[1:]])
             arguments = self._decode_any_number(data)
         except UnknownArgument as error:
             raise InvalidArgument(f"{self.shown}: {error}") from error
         except msgspec.DecodeError as error:
             conceal_error(error, data)
             raise InvalidArgument(f"{self.shown}: {self._name_parameter(str(error))}") from None
-        if self._sends_generated_paths:
+        if self._starts_run:
             self._read_generated_paths(data, arguments)
         return arguments
 

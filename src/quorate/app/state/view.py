@@ -55,6 +55,7 @@ class StateView(BaseStateView, State):
 
     key: KeyState
     definition: Definition
+    has_unknown_items: bool
 
     # The value
 

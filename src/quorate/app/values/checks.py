@@ -18,7 +18,7 @@ from quorate._nesting import DepthLimit
 from quorate.app.values._scan import is_plain
 from quorate.app.values.codec import Codec
 from quorate.app.values.flags import copy_flags
-from quorate.app.values.hidden import UNKNOWN, conceal_error, create_marking_function, mark
+from quorate.app.values.hidden import UNKNOWN, conceal_error, create_marking_function, has_hidden_parts, mark
 from quorate.app.values.names import holds_arguments, note_defaults
 from quorate.app.values.nodes import classes_in, needs_concealing
 from quorate.app.values.notes import note_types
@@ -96,8 +96,10 @@ class _RoundTripChecker:
         self._needs_no_comparison = not (self.needs_round_trip or has_untyped_parts(annotation))
         self._mark = create_marking_function(annotation)
         self._is_open = needs_concealing(annotation)
-        self._has_task_input = any(map(holds_arguments, classes_in(annotation)))
-        self.has_flags: Final = bool(self._mark or self._is_open or self._has_task_input)
+        self._has_task_defaults = any(
+            holds_arguments(cls) and cls.__struct_defaults__ for cls in classes_in(annotation)
+        )
+        self.has_flags: Final = bool(self._mark or self._is_open or self._has_task_defaults)
         self.takes_plain_data_as_is: Final = not (self.needs_round_trip or self._mark or self.unknown)
         self._is_equality_enough = not has_defaultdict(annotation)
         self.classes: Final = [class_of(kind) for kind in members(annotation)]
@@ -112,9 +114,10 @@ class _RoundTripChecker:
         """Add the flags that depend on the annotation; see ``flags.py``."""
         if self._mark is not None:
             data = self._mark(data, value)
-        if self._is_open:
+        if self._is_open and not is_plain(value):
+            data = mark(data, self._annotation, value) if has_hidden_parts(value) else data
             data = note_types(data, value, self._annotation)
-        return note_defaults(data, value) if self._has_task_input else data
+        return note_defaults(data, value) if self._has_task_defaults else data
 
     def may_lose_fields(self, data: bytes) -> bool:
         """Return whether a value may have fields that its annotation lacks. Only False is certain."""

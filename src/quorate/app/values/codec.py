@@ -24,7 +24,6 @@ from quorate.app.values.nodes import PydanticStandIn
 from quorate.app.values.notes import (
     HIDDEN_CLASSES,
     encode_hidden,
-    has_unset_fields,
     note_unset,
     restoring,
     without_class,
@@ -184,10 +183,7 @@ class Codec:
         plain = self._to_plain(value)
         if not hasattr(value, "__get_pydantic_core_schema__"):
             return plain
-        marked = mark_dump(value, plain, self.encode)
-        if not has_unset_fields(value, plain):
-            return marked
-        return msgspec.Raw(note_unset(self.encode(marked), value))
+        return msgspec.Raw(note_unset(self.encode(mark_dump(value, plain, self.encode)), value))
 
     def _to_plain(self, value: Any, omit: models.Omit | None = None) -> Any:
         """Convert a value that msgspec cannot encode to data that it can, such as dicts, lists and strings.

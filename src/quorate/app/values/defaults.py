@@ -18,7 +18,7 @@ from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.values.codec import Codec, custom_classes
 from quorate.values.annotations import NO_DEFAULT, Field, class_of, fields_of, members, name_of, parts
 
-__all__ = ["admit_default", "refused_defaults"]
+__all__ = ["admit_default", "is_default_replaced", "refused_defaults"]
 
 _TYPES_WITH_NONE: Final = (NoneType, Any, object, msgspec.Raw)
 _SENTINEL_CLASSES: Final = (object, sentinel)
@@ -46,6 +46,12 @@ def admit_default(parameter: Field, codec: Codec) -> Field:
     return parameter
 
 
+def is_default_replaced(parameter: Field, codec: Codec) -> bool:
+    """Return whether the codec of a parameter would decode its default None as an object."""
+    annotation = parameter.annotation
+    return parameter.default is None and not _accepts_none(annotation) and _codec_uses_none(annotation, codec)
+
+
 def refused_defaults(parameter: Field, codec: Codec, *, is_early: bool) -> Iterator[str]:
     """Describe each default that its annotation rejects, and that :func:`admit_default` cannot fix.
 
@@ -55,8 +61,6 @@ def refused_defaults(parameter: Field, codec: Codec, *, is_early: bool) -> Itera
     annotation, default = parameter.annotation, parameter.default
     if _is_sentinel(default) or not (is_early or _fits_by_class(parameter) or _accepts(annotation, default, codec)):
         yield "its default cannot be sent, so callers must pass a value: use None or a value of the annotated type"
-    if default is None and not _accepts_none(annotation) and _codec_uses_none(annotation, codec):
-        yield "its codec turns the default None into an object: add `| None` to its annotation"
     for kinds, is_pydantic in () if is_early else parts(annotation):
         for kind in () if is_pydantic else kinds:
             may_replace_none = hasattr(kind, "__post_init__") or hasattr(kind, "__attrs_attrs__")

@@ -35,6 +35,7 @@ __all__ = [
     "conceal_encoded",
     "conceal_error",
     "create_marking_function",
+    "has_hidden_parts",
     "has_masked_secret",
     "is_open",
     "mark",
@@ -74,7 +75,7 @@ def mark_dump(model: Any, dumped: Any, encode: Callable[[Any], bytes]) -> Any:
     """
     declares_hidden, has_open_parts, inner_records = _classify_hidden_parts(model.__class__)
     may_have_hidden = has_open_parts or any(map(_subclasses_of, inner_records))
-    if not (declares_hidden or (may_have_hidden and _has_hidden_parts(model, inner_records))):
+    if not (declares_hidden or (may_have_hidden and has_hidden_parts(model, inner_records))):
         return dumped
     data = encode(dumped)
     return msgspec.Raw(_mark(data, node_of(model.__class__), model, True) or data)
@@ -166,7 +167,7 @@ def _inspect_class(cls: Any) -> tuple[bool, tuple[str, ...]]:
     return any(map(_declares_hidden_parts, classes_in(cls))), (*(field.name for field in fields_of(cls)), *extras)
 
 
-def _has_hidden_parts(value: Any, bases: frozenset[type] = frozenset()) -> bool:
+def has_hidden_parts(value: Any, bases: frozenset[type] = frozenset()) -> bool:
     """Return whether a value contains an instance of a class that declares secrets or excluded fields.
 
     An instance of a subclass of one of ``bases`` counts too, because the fields that it adds are hidden.
@@ -213,7 +214,7 @@ def _mark(data: bytes, node: TypeNode, value: Any, is_in_dump: bool) -> bytes | 
     elif flags.is_array(data):
         marked = _mark_items(flags.items_of(data), node, value, is_in_dump)
     else:  # a serializer may have turned an object with secrets into a string
-        marked = None if _has_hidden_parts(value) else data
+        marked = None if has_hidden_parts(value) else data
     return marked or flags.flag_secret(data)
 
 
@@ -226,14 +227,14 @@ def _mark_items(items: list[bytes], node: TypeNode, value: Any, is_in_dump: bool
         if (field := node.fields.get(position)) is not None:
             inner, part = field.node, getattr(value, field.name, part)
         marked.append(flags.flag_secret(item) if node.is_undeclared(position) else _mark(item, inner, part, is_in_dump))
-    if None in marked or (marked == items and UNKNOWN in values[:1] and not node.fields and _has_hidden_parts(value)):
+    if None in marked or (marked == items and UNKNOWN in values[:1] and not node.fields and has_hidden_parts(value)):
         return None
     return flags.build_array(filter(None, marked))
 
 
 def _mark_pairs(pairs: list[tuple[bytes, bytes]], node: TypeNode, value: Any, is_in_dump: bool) -> bytes | None:
     is_dict = isinstance(value, dict)
-    if node.item(0).is_secret or (is_dict and _has_hidden_parts(list(value))):
+    if node.item(0).is_secret or (is_dict and has_hidden_parts(list(value))):
         return None
     values_in_order = list(value.values()) if is_dict and len(value) == len(pairs) else [UNKNOWN] * len(pairs)
     values_by_name = value if is_dict else getattr(value, "__pydantic_extra__", None) or {}
@@ -248,7 +249,7 @@ def _mark_pairs(pairs: list[tuple[bytes, bytes]], node: TypeNode, value: Any, is
             field is not None and any(_is_excluded_by(condition, part) for condition in field.conditions)
         ):
             new_key, new_item = flags.flag_excluded(key), item
-        elif field is None and part is UNKNOWN and is_in_dump and _has_hidden_parts(value):
+        elif field is None and part is UNKNOWN and is_in_dump and has_hidden_parts(value):
             # A pydantic serializer has added this key, and may have copied a secret or an excluded field into it.
             return None
         elif (inner := _mark(item, node.item(1) if field is None else field.node, part, is_in_dump)) is not None:

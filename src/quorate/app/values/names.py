@@ -6,14 +6,15 @@ position.
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Sequence
 from typing import Any, Final, final
 
 import msgspec
 
 from quorate.app.values import flags
-from quorate.values.annotations import NO_DEFAULT, Field, fields_of
+from quorate.app.values._scan import UnsetFields
+from quorate.app.values.pairing import attributes_of
+from quorate.values.annotations import NO_DEFAULT, cached_by_annotation, fields_of
 from quorate.values.comparison import is_equal
 
 __all__ = ["NamedArguments", "UnknownArgument", "align", "holds_arguments", "match_names", "note_defaults"]
@@ -53,28 +54,22 @@ def holds_arguments(annotation: Any) -> bool:
     return isinstance(annotation, type) and issubclass(annotation, NamedArguments)
 
 
-@functools.lru_cache(maxsize=4096)
-def _defaults_of(cls: type) -> list[tuple[int, Field, Any]]:
-    defaults = [field.factory() if field.factory else field.default for field in fields_of(cls)]
-    return [one for one in zip(range(len(defaults)), fields_of(cls), defaults, strict=True) if one[2] is not NO_DEFAULT]
+@cached_by_annotation
+def _defaults_of(cls: Any) -> list[tuple[str, Any]]:
+    return [(field.name, field.factory() if field.factory else field.default) for field in fields_of(cls)]
 
 
-def note_defaults(data: bytes, arguments: Any) -> bytes:
-    """Note in the encoded input of a task which arguments have their default values. A tuple may begin with it."""
-    if type(arguments) is tuple and arguments and holds_arguments(type(arguments[0])):
-        if not _defaults_of(type(arguments[0])):
-            return data
-        first, *others = flags.items_of(data)
-        return flags.build_array([note_defaults(first, arguments[0]), *others])
-    if not holds_arguments(type(arguments)):
-        return data
-    defaults = _defaults_of(type(arguments))
-    if not (
-        places := [place for place, field, default in defaults if is_equal(getattr(arguments, field.name), default)]
-    ):
-        return data
-    pairs = enumerate(flags.pairs_of(data))
-    return flags.build_map([(flags.note_key(key) if place in places else key, item) for place, (key, item) in pairs])
+def _given_arguments(record: Any) -> set[str] | None:
+    if not isinstance(record, NamedArguments):
+        return None
+    return {
+        name for name, default in _defaults_of(type(record))
+        if default is NO_DEFAULT or not is_equal(getattr(record, name), default)
+    }  # fmt: skip
+
+
+note_defaults: Final = UnsetFields(_given_arguments, attributes_of).note
+"""Takes an encoded value and the value, and notes which arguments of the tasks in it have their defaults."""
 
 
 def align(data: bytes, cls: type) -> bytes:

@@ -8,7 +8,6 @@
 
 from __future__ import annotations
 
-import functools
 import re
 from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
@@ -19,7 +18,7 @@ from uuid import UUID
 import msgspec
 
 from quorate.app.values import flags
-from quorate.app.values._scan import has_flags, is_plain
+from quorate.app.values._scan import UnsetFields, has_flags, is_plain
 from quorate.app.values.nodes import PydanticStandIn, TypeNode, classes_in, inner_node, needs_concealing, node_of
 from quorate.app.values.pairing import NOTHING, SEQUENCES, TEXT_CLASSES, attributes_of, items_for, root_of, values_for
 from quorate.values import models
@@ -28,7 +27,6 @@ from quorate.values.annotations import SCALARS, cached_by_annotation, set_field
 __all__ = [
     "HIDDEN_CLASSES",
     "encode_hidden",
-    "has_unset_fields",
     "note_types",
     "note_unset",
     "restoring",
@@ -45,7 +43,7 @@ _TEXT_FORMS: Final[list[tuple[re.Pattern[str], type]]] = [
 ]
 
 _encode: Final = msgspec.msgpack.encode
-_is_model: Final[Callable[[Any], bool]] = functools.lru_cache(maxsize=4096)(models.is_model)
+_unset_fields: Final = UnsetFields(lambda record: getattr(record, "__pydantic_fields_set__", None), attributes_of)
 
 
 class _Hidden:
@@ -53,7 +51,7 @@ class _Hidden:
 
     __slots__ = ()
     __quorate_hidden__ = True
-    flag = staticmethod(flags.flag_secret)
+    flag: Callable[[bytes], bytes | None] = staticmethod(flags.flag_secret)
 
 
 @final
@@ -106,32 +104,9 @@ def encode_hidden(value: Any) -> msgspec.Raw:
 # Sending
 
 
-def has_unset_fields(value: Any, dumped: Any) -> bool:
-    """Return whether the dump of a model may have a field that is not set. Only False is certain."""
-    fields_set = getattr(value, "__pydantic_fields_set__", None)
-    if fields_set is None or type(dumped) is not dict:
-        return fields_set is not None
-    return not (fields_set.issuperset(dumped) and is_plain(vars(value)))
-
-
 def note_unset(data: bytes, value: Any) -> bytes:
     """Note the unset fields of the models in an encoded value."""
-    if value is NOTHING or flags.is_secret(data) or is_plain(value := root_of(value)):
-        return data
-    if flags.is_array(data):
-        items = flags.items_of(data)
-        return flags.build_array(map(note_unset, items, items_for(items, value), strict=True))
-    if not flags.is_map(data):
-        return data
-    pairs, fields_set = flags.pairs_of(data), getattr(value, "__pydantic_fields_set__", None)
-    for place, (name, part) in enumerate(list(values_for(pairs, value))):
-        key, item = pairs[place]
-        is_unset = fields_set is not None and name not in fields_set and part is not NOTHING
-        pairs[place] = (
-            flags.note_key(key) if is_unset else key,
-            item if type(part) in SCALARS else note_unset(item, part),
-        )
-    return flags.build_map(pairs)
+    return _unset_fields.note(data, value)
 
 
 def note_types(data: bytes, value: Any, annotation: Any) -> bytes:
@@ -169,21 +144,31 @@ def _is_typed_text(data: bytes, value: Any) -> bool:
 
 def restoring(decode: Callable[[Any], Any], annotation: Any) -> Callable[[Any], Any]:
     """Return a function that decodes like ``decode``, and then restores what the flags in the data say."""
-    if not _may_need_restoring(annotation):
+    has_models, is_open = _has_models(annotation), _has_open_parts(annotation)
+    if not (has_models or is_open):
         return decode
     node = node_of(annotation)
 
     def decode_and_restore(data: Any) -> Any:
         value = decode(data)
-        return _restore(value, data, node, False) if has_flags(data := bytes(data)) else value
+        if not has_flags(data := bytes(data)):
+            return value
+        if has_models:
+            _unset_fields.restore(data, value)
+        return _restore(value, data, node, False) if is_open else value
 
     return decode_and_restore
 
 
 @cached_by_annotation
-def _may_need_restoring(annotation: Any) -> bool:
-    has_models = any(models.is_model(cls) or type(cls) is PydanticStandIn for cls in classes_in(annotation))
-    return has_models or needs_concealing(annotation)
+def _has_models(annotation: Any) -> bool:
+    return any(models.is_model(cls) or type(cls) is PydanticStandIn for cls in classes_in(annotation))
+
+
+@cached_by_annotation
+def _has_open_parts(annotation: Any) -> bool:
+    stand_ins = [cls.annotation for cls in classes_in(annotation) if type(cls) is PydanticStandIn]
+    return any(map(needs_concealing, (annotation, *stand_ins)))
 
 
 def _restore(value: Any, data: bytes, node: TypeNode | None, is_in_secret: bool) -> Any:
@@ -224,14 +209,14 @@ def _restore_items(value: Any, items: list[bytes], node: TypeNode, is_secret: bo
     ]
     if isinstance(value, SEQUENCES) and len(value) == len(items):
         return getattr(value, "_make", type(value))(parts)
-    for place, name in (attributes_of(type(value)) or {}).items():
+    for place, name in attributes_of(type(value)).items():
         if isinstance(place, int) and place < len(parts) and parts[place] is not old_parts[place]:
             set_field(value, name, parts[place])
     return value
 
 
 def _restore_dict(value: dict[Any, Any], pairs: list[tuple[bytes, bytes]], node: TypeNode, is_secret: bool) -> None:
-    new_keys = {}
+    new_keys: dict[str, Any] = {}
     for (encoded, item), (key, part) in zip(pairs, list(values_for(pairs, value)), strict=True):
         if part is NOTHING:
             continue
@@ -250,14 +235,12 @@ def _restore_dict(value: dict[Any, Any], pairs: list[tuple[bytes, bytes]], node:
 
 
 def _restore_record(record: Any, pairs: list[tuple[bytes, bytes]], node: TypeNode) -> None:
-    attributes, is_model = attributes_of(type(record)) or {}, _is_model(type(record))
+    attributes = attributes_of(type(record))
     for encoded, item in pairs:
         if (name := attributes.get(key := flags.name_of(encoded) or "")) is None:
             continue
-        if is_model and flags.has_note(encoded):
-            record.__pydantic_fields_set__.discard(name)
         part = getattr(record, name, NOTHING) if has_flags(item) else NOTHING
         if part is not NOTHING and (restored := _restore(part, item, inner_node(node, key, 1), False)) is not part:
             set_field(record, name, restored)
-    if is_model and record.__pydantic_extra__:
-        _restore_dict(record.__pydantic_extra__, pairs, node_of(Any), False)
+    if extras := getattr(record, "__pydantic_extra__", None):
+        _restore_dict(extras, pairs, node_of(Any), False)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import date, time, timedelta
 from decimal import Decimal
 from typing import Any, Final
@@ -13,7 +13,7 @@ from uuid import UUID
 import msgspec
 
 from quorate.app.values import flags
-from quorate.values.annotations import fields_of, is_record
+from quorate.values.annotations import fields_of
 
 __all__ = ["NOTHING", "SEQUENCES", "TEXT_CLASSES", "attributes_of", "items_for", "root_of", "values_for"]
 
@@ -26,10 +26,12 @@ TEXT_CLASSES: Final = (Decimal, UUID, date, time, timedelta)
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=str).encode
 
 
-@functools.lru_cache(maxsize=4096)
-def attributes_of(cls: Any) -> dict[str | int, str] | None:
-    """Return the name of each field of a record class by its key, or None for another class."""
-    return {field.key: field.name for field in fields_of(cls)} if is_record(cls) else None
+def _attributes_of(cls: Any) -> dict[Any, str]:
+    return {field.key: field.name for field in fields_of(cls)}
+
+
+attributes_of: Final[Callable[[Any], dict[Any, str]]] = functools.lru_cache(maxsize=4096)(_attributes_of)
+"""Returns the name of each field of a class by its key. The result is empty if the class is not a record."""
 
 
 def values_for(pairs: list[tuple[bytes, bytes]], value: Any) -> Iterator[tuple[Any, Any]]:
@@ -41,7 +43,7 @@ def values_for(pairs: list[tuple[bytes, bytes]], value: Any) -> Iterator[tuple[A
                 key = key if key == (name := flags.name_of(encoded)) or name is None else name
             yield key, value.get(key, NOTHING)
         return
-    attributes, extras = attributes_of(type(value)) or {}, getattr(value, "__pydantic_extra__", None) or {}
+    attributes, extras = attributes_of(type(value)), getattr(value, "__pydantic_extra__", None) or {}
     for encoded, _ in pairs:
         name = flags.name_of(encoded)
         yield name, getattr(value, attributes[name], NOTHING) if name in attributes else extras.get(name, NOTHING)
@@ -54,7 +56,7 @@ def items_for(items: list[bytes], value: Any) -> list[Any]:
     if isinstance(value, (set, frozenset)):  # its order may have changed in a model's dump
         by_bytes = {_encode(item): item for item in value if isinstance(item, TEXT_CLASSES)}
         return [by_bytes.get(item, NOTHING) for item in items]
-    attributes = attributes_of(type(value)) or {}
+    attributes = attributes_of(type(value))
     return [getattr(value, attributes.get(place, ""), NOTHING) for place in range(len(items))]
 
 

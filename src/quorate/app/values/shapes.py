@@ -27,7 +27,7 @@ import msgspec
 
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.values.codec import Codec
-from quorate.app.values.generated import is_generated, may_be_generated
+from quorate.app.values.generated import may_be_generated
 from quorate.app.values.notes import HIDDEN_CLASSES, without_class
 from quorate.app.values.signatures import constant_default
 from quorate.values import models
@@ -501,7 +501,7 @@ class Shapes:
         ]
 
     def _columns(
-        self, values: Sequence[Any], is_generated: models.Omit = is_generated, keeps_generated: bool = False
+        self, values: Sequence[Any], is_generated: models.Omit = models.is_generated, keeps_generated: bool = False
     ) -> _Columns:
         columns = _Columns(self._codec, is_generated, keeps_generated)
         for value, (node, column, default) in zip(values, self._parameters, strict=True):
@@ -519,7 +519,7 @@ class Shapes:
         """
         if not _SCALARS.issuperset(map(type, values)):
             with contextlib.suppress(*ENCODING_ERRORS):  # too deep for a shape, so fall back to comparing digests
-                if (columns := self._columns(values, is_generated, keeps_generated)).needs_shape:
+                if (columns := self._columns(values, keeps_generated=keeps_generated)).needs_shape:
                     return _encode(columns.shape())
         return b""
 
@@ -604,7 +604,7 @@ class Shapes:
         """
         if has_varying(shape):
             return True  # values such as encrypted ones have no stable digest, so rely on the shape alone
-        generated = _generated_field_test(_decode(shape)) if shape else is_generated
+        generated = _generated_field_test(_decode(shape)) if shape else models.is_generated
         guesses = min(max(GUESS_BUDGET_BYTES // len(self._codec.encode(values)), GUESSES_MIN), GUESSES_MAX)
         versions = _earlier_versions(_trailing_default_fields(values, generated))
         return any(has_digest(generated, lacks) for lacks in itertools.islice(versions, guesses))
@@ -618,7 +618,7 @@ def _generated_field_test(shape: _Shape) -> models.Omit:
 
     def was_generated(record: Any, name: str) -> bool:
         is_listed_in_shape = _field_key(record, name) in shape.generated and may_be_generated(record, name)
-        return is_listed_in_shape or is_generated(record, name)
+        return is_listed_in_shape or models.is_generated(record, name)
 
     return was_generated
 

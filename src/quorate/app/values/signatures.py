@@ -91,12 +91,8 @@ class Dropped(NamedTuple):
 _decode: Final = msgspec.msgpack.Decoder(_Signature).decode
 
 
-def signature_of(parameters: Sequence[Field], codec: Encoder, *, has_notes: bool = False) -> bytes:
-    """Return a method's encoded ``_Signature``. The first of its records describes the parameters.
-
-    ``has_notes`` says that Quorate appends data of its own after the arguments: the paths of generated fields (see
-    ``generated.py``). A receiver may drop that data.
-    """
+def signature_of(parameters: Sequence[Field], codec: Encoder) -> bytes:
+    """Return a method's encoded ``_Signature``. The first of its records describes the parameters."""
     if not parameters:
         return b""
     annotations: list[Any] = [None]
@@ -107,7 +103,7 @@ def signature_of(parameters: Sequence[Field], codec: Encoder, *, has_notes: bool
             inner = _records_in(field.annotation)
             annotations += [kind for number, kind in enumerate(inner) if kind not in annotations + inner[:number]]
             entries[field.key] = _SignatureField(_encode_default(field, codec), list(map(annotations.index, inner)))
-        may_send_any_key = sends_other_keys(annotation) if records else not has_notes
+        may_send_any_key = not records or sends_other_keys(annotation)
         records.append(_Record(entries, None if may_send_any_key else b"".join(map(_checksum, entries))))
     digest = hashlib.blake2b(msgspec.msgpack.encode(records), digest_size=6).digest()
     # To keep the signature small, leave out the fields without a default. Keep such a field in two cases: it contains a
