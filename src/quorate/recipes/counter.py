@@ -45,7 +45,7 @@ class CounterFlows:
         limit = self._context.seconds(timeout)
         row = yield from self._context.backend.get(self._key, False, limit)
         if row is None:
-            yield from self._name.check(limit)
+            yield from self._name.check(limit, local=True)
             return 0
         try:
             return int(row.value)

@@ -43,7 +43,7 @@ def members_of(name: Name, timeout: float | None) -> Flow[list[GroupMember]]:
     view = GroupView(name.context, name)
     yield from view.read(limit)
     if not view.members:
-        yield from name.check(limit)
+        yield from name.check(limit, local=True)
     return [view.members[member] for member in sorted(view.members)]
 
 

@@ -122,9 +122,12 @@ class Name:
             if (yield from backend.get(self._definition_key, False, left)) is None:
                 return outcome
 
-    def check(self, timeout: float) -> Flow[None]:
-        """Raise Rejected if the name has another use. A name that was never used is fine."""
-        row = yield from self.context.backend.get(self._definition_key, False, timeout)
+    def check(self, timeout: float, *, local: bool = False) -> Flow[None]:
+        """Raise Rejected if the name has another use. A name that was never used is fine.
+
+        Right after a linearizable read, a ``local`` one is as new, and needs no majority.
+        """
+        row = yield from self.context.backend.get(self._definition_key, local, timeout)
         if row is not None:
             self._compare(row.value)
 

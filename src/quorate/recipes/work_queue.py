@@ -261,7 +261,7 @@ class WorkQueue:
         limit = self.context.seconds(timeout)
         count = yield from self.context.backend.count(*self.name.span(b"d/"), False, limit)
         if not count:
-            yield from self.name.check(limit)
+            yield from self.name.check(limit, local=True)
         return count
 
     def take(self, timeout: float | None, taken: list[Delivery] | None = None) -> Flow[Delivery | None]:
