@@ -79,6 +79,7 @@ class Service:
 
 class WithQuorate(Service):
     def __init__(self, stack: ExitStack, members: dict[str, str], folder: str, name: str | None) -> None:
+        self.connect: Callable[[], quorate.Client]
         if name is None:
             self.connect = lambda: quorate.connect(url_of(members), timeout=TIMEOUT)
         else:

@@ -202,7 +202,7 @@ cdef class Buckets:
         if cost <= bucket.tokens and now < bucket.deadline:
             bucket.tokens -= cost
             bucket.spent += cost
-            bucket.spent_at = now
+            bucket.spent_at = max(bucket.spent_at, now)  # another thread may have read the clock later
             self.plan_refill(bucket, now)
             return new_verdict(True, min(self.estimate(bucket, now), <double> (self.burst - cost)), 0.0)
         # Other processes can only have taken more since the last answer, apart from the return of what they held.
@@ -225,9 +225,9 @@ cdef class Buckets:
         cdef double due = now + LAZY_SECONDS
         if bucket.is_asked or (bucket.tokens > bucket.spent and bucket.deadline - now > bucket.hold / 2):
             return 0
-        if bucket.tokens < bucket.last_cost:
+        if bucket.tokens < bucket.last_cost:  # well before the next hit, and late enough for other keys to join
             due = now + bucket.last_cost * bucket.gap / 8
-        if bucket.tokens * bucket.gap < LEAD_SECONDS and bucket.last_cost * bucket.gap < 8 * LEAD_SECONDS:
+        if bucket.tokens * bucket.gap < LEAD_SECONDS and bucket.last_cost * bucket.gap / 8 < LEAD_SECONDS:
             due = now
         due = max(due, self.time_for(bucket, bucket.last_cost), bucket.quiet_until)
         return self.enqueue(bucket, min(due, now + LAZY_SECONDS))
@@ -384,8 +384,8 @@ cdef class Buckets:
 
     cdef Part part_for(self, Bucket bucket, double now):
         cdef Part part = Part.__new__(Part)
-        cdef list waiters = [waiter for waiter in bucket.waiters or () if not waiter[1].done]
-        cdef list resets = [reply for reply in bucket.resets or () if not reply.done]
+        cdef list resets = take_resets(bucket)
+        cdef list waiters = take_waiters(bucket)
         cdef uint64_t wanted = self.wanted_tokens(bucket)
         cdef uint64_t kept = bucket.tokens
         # A deadline never moves back, so the holding outlasts it even if the answer is lost.
@@ -398,7 +398,7 @@ cdef class Buckets:
         bucket.tokens = kept
         part.bucket, part.spent, part.deadline = bucket, bucket.spent, now + hold
         part.waiters, part.resets = waiters[:TAKE_COSTS_MAX], resets
-        bucket.waiters, bucket.resets = waiters[TAKE_COSTS_MAX:] or None, None
+        bucket.waiters = waiters[TAKE_COSTS_MAX:] + (bucket.waiters or []) or None
         bucket.is_asked, bucket.is_outdated, bucket.was_hit = True, False, False
         part.arguments = (
             bucket.key, [waiter[0] for waiter in part.waiters], bucket.holder, self.sequence, kept, bucket.spent,
@@ -459,16 +459,14 @@ cdef class Buckets:
         for cost, reply in part.waiters[:taken]:
             later -= cost
             outcomes.append((reply, new_verdict(True, min(self.estimate(bucket, now) + later, self.burst - cost), 0.0)))
-        for cost, reply in part.waiters[taken:] + (bucket.waiters or []):
-            if reply.done:
-                continue
+        for cost, reply in [waiter for waiter in part.waiters[taken:] if not waiter[1].done] + take_waiters(bucket):
             verdict = self.decide(bucket, cost, now)
             if verdict is None:
                 undecided.append((cost, reply))
             else:
                 outcomes.append((reply, verdict))
-        bucket.waiters = undecided or None
-        if undecided:
+        bucket.waiters = undecided + (bucket.waiters or []) or None
+        if bucket.waiters:
             self.hurry(bucket)
         elif bucket.is_urgent and not bucket.resets:
             bucket.is_urgent = False
@@ -590,6 +588,17 @@ cdef inline void note_hit(Bucket bucket, uint64_t cost, double now) noexcept:
         bucket.pause = max(seconds, 0.9 * bucket.pause)
     bucket.hit_at, bucket.last_cost, bucket.was_hit = now, cost, True
     bucket.demand += cost
+
+
+cdef list take_waiters(Bucket bucket):
+    """Remove the hits that wait, and return those that were not given up. Without the GIL, more may arrive meanwhile."""
+    waiters, bucket.waiters = bucket.waiters, None
+    return [waiter for waiter in waiters or () if not waiter[1].done]
+
+
+cdef list take_resets(Bucket bucket):
+    resets, bucket.resets = bucket.resets, None
+    return [reply for reply in resets or () if not reply.done]
 
 
 cdef list take_replies(Bucket bucket):
