@@ -4,7 +4,7 @@ from typing import Any, final
 from quorate.backends.reply import Reply
 from quorate.client.backend import ClientSession
 
-def encode_key(key: str | bytes | int, /) -> bytes: ...
+def encode_key(key: str | bytes | int) -> bytes: ...
 
 @final
 class Load:

@@ -20,9 +20,10 @@ from quorate.engine._engine cimport CLIENT_SESSION_OPEN, ClientSession, atomic_l
 import re
 from collections import OrderedDict
 
+from quorate import limits
 from quorate.errors import InvalidArgument
-from quorate.limits import KEY_BYTES_MAX
 
+cdef Py_ssize_t KEY_BYTES_MAX = limits.KEY_BYTES_MAX
 cdef object DECIMAL = re.compile(rb"0|-?[1-9][0-9]*")
 
 
@@ -39,7 +40,7 @@ cdef object local_key(object key):
     raise InvalidArgument(f"invalid key {key!r:.60}: expected str, bytes or int, not {type(key).__name__}")
 
 
-def encode_key(key, /):
+def encode_key(key):
     """Return the bytes by which an invalidation names a key. They are the same for 7, "7" and b"7"."""
     name = local_key(key)
     if type(name) is int and name.bit_length() > 3 * KEY_BYTES_MAX:
