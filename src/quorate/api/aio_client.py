@@ -36,7 +36,8 @@ from quorate.store.views import PermitKind
 if TYPE_CHECKING:  # each is imported by the method that makes it: few programs need them all
     from quorate.mapping.mapping import AsyncLiveMapping
     from quorate.recipes.barrier import AsyncBarrier
-    from quorate.recipes.cache import AsyncCache, TaskLoad
+    from quorate.recipes.cache import AsyncCache
+    from quorate.recipes.cache_state import TaskLoad
     from quorate.recipes.counter import AsyncCounter
     from quorate.recipes.double_barrier import AsyncDoubleBarrier
     from quorate.recipes.election import AsyncElection

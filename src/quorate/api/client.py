@@ -31,7 +31,7 @@ from quorate.store.views import PermitKind
 if TYPE_CHECKING:  # each is imported by the method that makes it: few programs need them all
     from quorate.mapping._sync.mapping import LiveMapping
     from quorate.recipes._sync.barrier import Barrier
-    from quorate.recipes._sync.cache import Cache, ThreadLoad
+    from quorate.recipes._sync.cache import Cache
     from quorate.recipes._sync.counter import Counter
     from quorate.recipes._sync.double_barrier import DoubleBarrier
     from quorate.recipes._sync.election import Election
@@ -45,6 +45,7 @@ if TYPE_CHECKING:  # each is imported by the method that makes it: few programs 
     from quorate.recipes._sync.rwlock import RWLock
     from quorate.recipes._sync.semaphore import Semaphore
     from quorate.recipes._sync.sticky import StickyLock
+    from quorate.recipes.cache_state import ThreadLoad
     from quorate.replicated._sync.replica import Replica
     from quorate.services._sync.services import Services
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, NoReturn, Self, final
@@ -15,7 +15,7 @@ from quorate.client.callbacks import refuse_unfinished
 from quorate.client.keys import Key
 from quorate.errors import InvalidArgument
 from quorate.recipes._entries import Load, encode_key
-from quorate.recipes.cache_state import CacheKey, CacheState
+from quorate.recipes.cache_state import CacheKey, CacheState, TaskLoad
 from quorate.recipes.callback_checks import check_callback
 from quorate.recipes.context import NOT_PICKLED, RecipeContext, TaskRunner
 from quorate.recipes.names import Name
@@ -23,8 +23,6 @@ from quorate.recipes.names import Name
 __all__ = ["AsyncCache", "CacheStats"]
 
 type Finish = Callable[[Load, object, BaseException | None], None]
-type TaskLoad[K, V] = Callable[[K], Awaitable[V]] | Callable[[K], V]
-type ThreadLoad[K, V] = Callable[[K], V]
 
 
 @dataclass(frozen=True)

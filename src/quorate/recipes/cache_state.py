@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import weakref
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, Protocol, final
 
 from quorate._process.forks import after_fork
@@ -18,9 +18,11 @@ from quorate.recipes.invalidations import Invalidations
 from quorate.recipes.names import Name, new_token
 from quorate.recipes.weak_values import WeakValues
 
-__all__ = ["CacheKey", "CacheState", "Loader"]
+__all__ = ["CacheKey", "CacheState", "Loader", "TaskLoad", "ThreadLoad"]
 
 type CacheKey = str | bytes | int
+type TaskLoad[K, V] = Callable[[K], Awaitable[V]]  # a plain function works too, but a union would hide V from mypy
+type ThreadLoad[K, V] = Callable[[K], V]
 
 LEASE_SECONDS_MAX: Final = 3600
 LOADS_MAX: Final = 3

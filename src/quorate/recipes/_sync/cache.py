@@ -9,8 +9,8 @@ from typing import NoReturn, Self, final
 from quorate._switches import check_switch
 from quorate.client.keys import Key
 from quorate.recipes._entries import encode_key
-from quorate.recipes.cache import CacheStats, ThreadLoad, ThreadLoader, encode_keys
-from quorate.recipes.cache_state import CacheKey, CacheState
+from quorate.recipes.cache import CacheStats, ThreadLoader, encode_keys
+from quorate.recipes.cache_state import CacheKey, CacheState, ThreadLoad
 from quorate.recipes.callback_checks import check_callback
 from quorate.recipes.context import NOT_PICKLED, RecipeContext, ThreadRunner
 from quorate.recipes.names import Name
