@@ -217,7 +217,7 @@ def new_put(key, value, owned, ttl, /):
     return operation
 
 
-def new_delete(key, /):
+def new_delete(key):
     return of_key(DELETE, key)
 
 
@@ -241,7 +241,7 @@ def new_compare_and_set(key, value, mod_revision, owned, ttl, /):
     return operation
 
 
-def new_get(key, /):
+def new_get(key):
     return of_key(GET, key)
 
 

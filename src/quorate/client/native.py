@@ -142,6 +142,11 @@ class NativeBackend(BaseBackend):
         """How often this client has found that the cluster went back in time."""
         raise NotImplementedError
 
+    @property
+    def age(self) -> float:
+        """See :class:`~quorate.client.backend.Backend`."""
+        raise NotImplementedError
+
     def _check_open(self) -> None:
         if self._closed:
             raise Rejected("the client is closed")
