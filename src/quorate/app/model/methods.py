@@ -536,7 +536,7 @@ class Method(BaseMethod):
         match = _POSITION.search(text)
         if match is None:
             return text
-        position, rest = match.groups()
+        position, rest = match[1], match[2].replace(".=", ".", 1)  # the keys in the input of a task have a prefix
         if position is None or int(position) >= len(self._names):
             return f"arguments{rest}: {text[: match.start()]}"
         problem, name = text[: match.start()], self._names[int(position)]

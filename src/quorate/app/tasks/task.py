@@ -44,7 +44,7 @@ from quorate.app.tasks.queue import TaskQueue
 from quorate.app.tasks.variadic import VariadicParameters, is_variadic
 from quorate.app.values.codec import Codec
 from quorate.app.values.hidden import needs_concealing
-from quorate.app.values.names import NamedArguments
+from quorate.app.values.names import define_arguments
 from quorate.app.values.notes import note_types
 from quorate.app.values.shapes import has_default
 from quorate.app.workflows.handle import WorkflowHandle, start_message, start_options
@@ -137,11 +137,7 @@ class Task[**P, R]:
         fields = list(map(_input_field, self._types.parameters, self._types.adapted, strict=False))
         variadic = VariadicParameters(name, parameters, injected_names) if any(map(is_variadic, sent)) else None
         self._variadic: Final = variadic
-        self._input_type: Final = (
-            variadic.define_input(fields)
-            if variadic
-            else msgspec.defstruct(name, fields, bases=(NamedArguments,), kw_only=True)
-        )
+        self._input_type: Final = variadic.define_input(fields) if variadic else define_arguments(name, fields)
         self.workflow: Final = self._create_workflow(name, codec, step, has_connection)
         """The one-step workflow that implements this task."""
 

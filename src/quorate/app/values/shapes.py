@@ -28,6 +28,7 @@ import msgspec
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.values.codec import Codec
 from quorate.app.values.generated import may_be_generated
+from quorate.app.values.names import holds_arguments
 from quorate.app.values.notes import HIDDEN_CLASSES, without_class
 from quorate.app.values.signatures import constant_default
 from quorate.values import models
@@ -263,7 +264,7 @@ class _TypeNode:
         if cls not in self._layouts:
             fields = fields_of(next((kind for kind in self._records if class_of(kind) is cls), cls))
             variant = self._variant_tag(cls, fields)
-            self._layouts[cls] = variant, [_layout_of_field(field, variant) for field in fields]
+            self._layouts[cls] = variant, [_layout_of_field(cls, field, variant) for field in fields]
         return self._layouts[cls]
 
     def _variant_tag(self, cls: Any, fields: Sequence[Field]) -> str:
@@ -285,9 +286,9 @@ class _TypeNode:
         return class_of(kinds[0] if len(kinds) == 1 else min(kinds, key=count_mismatches))
 
 
-def _layout_of_field(field: Field, variant: str) -> _FieldLayout:
+def _layout_of_field(cls: Any, field: Field, variant: str) -> _FieldLayout:
     # Identify the column by the field's name, not its position, because positions shift when a field is removed.
-    name = field.key if isinstance(field.key, str) else field.name
+    name = field.key if isinstance(field.key, str) and not holds_arguments(cls) else field.name
     return _FieldLayout(field, f"{variant}.{name}", constant_default(field), _TypeNode(members(field.annotation)))
 
 

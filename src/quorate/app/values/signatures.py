@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgspec
 
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.values.names import holds_arguments, match_names
+from quorate.app.values.names import holds_arguments, match_names, name_of_key
 from quorate.values import models
 from quorate.values.annotations import (
     NO_DEFAULT,
@@ -305,7 +305,8 @@ def _dropped_fields(value: Any, sent: dict[Any, Any] | list[Any], sender: _Sende
     fields = {field.key: field.name for field in fields_of(type(value))}
     if holds_arguments(type(value)):
         own, keys = list(fields.values()), list(sent if isinstance(sent, dict) else range(len(sent)))
-        fields = {key: own[at] for key, at in zip(keys, match_names(keys, own), strict=True) if at is not None}
+        places = match_names(list(map(name_of_key, keys)), own)
+        fields = {key: own[at] for key, at in zip(keys, places, strict=True) if at is not None}
     retained_keys = set(getattr(value, "__pydantic_extra__", None) or ())
     if isinstance(value, msgspec.Struct) and (config := value.__struct_config__).tag is not None:
         retained_keys.add(0 if config.array_like else config.tag_field)
