@@ -17,6 +17,9 @@ from quorate import InvalidArgument, Unsupported
 from quorate.app.model.methods import Method
 from quorate.app.values.checks import Checks
 from quorate.app.values.codec import Codec
+from quorate.app.values.shapes import Shapes
+from quorate.app.workflows.operations.control import to_plain_data
+from quorate.values.annotations import Field as Parameter
 
 codec = Codec()
 
@@ -244,3 +247,17 @@ def test_stored_start_that_lists_its_generated_fields_is_read():
 def test_task_that_was_stored_without_names_is_read_by_position():
     _, task, *_ = bank(1)
     assert task._decode_input(codec.encode([5, "anna", "ben"])) == task.input(5, source="anna", target="ben")
+
+
+def test_input_of_a_task_is_shown_without_names_and_keeps_its_stored_shape():
+    app, task, *_ = bank(1)
+    input, empty = task.input(5, source="anna", target="ben"), app.task(lambda: None, name="empty")
+    assert to_plain_data(codec.encode(input)) == [5, "anna", "ben", ""]
+    assert to_plain_data(codec.encode(empty.input())) == []
+    later = q.App("later").task(lambda note="": None, name="empty")
+    assert later._decode_input(codec.encode(empty.input())) == later.input()
+    assert empty._decode_input(Checks(codec).encode_state(later.input(), type(later.input()))[0]) == empty.input()
+    fields = [(field.name, field.type, field.default) for field in msgspec.structs.fields(input)]
+    array = msgspec.defstruct("transfer", fields, array_like=True, kw_only=True)(**msgspec.structs.asdict(input))
+    old, new = (Shapes(codec, [Parameter("input", 0, type(one))]).of([one]) for one in (array, input))
+    assert (old, codec.digest(array)) == (new, codec.digest(input))

@@ -73,8 +73,7 @@ class Schedules:
                 f"{ARGUMENTS_BYTES_MAX:,} fit: store the data elsewhere, and pass a reference to it"
             )
         options = StartOptions(when.group or "", int(when.priority))
-        is_positional = isinstance(target, Task) and target._variadic is None
-        await reference.set(Terms(when._timing, when._policy, options, workflow.name, arguments, is_positional))
+        await reference.set(Terms(when._timing, when._policy, options, workflow.name, arguments))
 
     async def get(self, name: str) -> ScheduleStatus | None:
         """Return the schedule called ``name``, or None. Raises InvalidArgument for an invalid name."""

@@ -11,6 +11,7 @@ import msgspec
 from quorate.app.core.records.slots import Timing
 from quorate.app.jobs.record import Ended, JobPolicy, Record
 from quorate.app.schedules.when import Cron, Every
+from quorate.app.values.names import without_names
 from quorate.app.workflows.journal.records import StartOptions, to_datetime
 
 __all__ = ["SCHEDULES", "ScheduleStatus", "StoredSchedule", "Terms", "status_of"]
@@ -27,8 +28,6 @@ class Terms(msgspec.Struct, frozen=True):
     options: StartOptions
     workflow: str
     arguments: bytes
-    is_positional: bool = False
-    """Whether the input is that of a task without ``*args`` and ``**kwargs``, which a status shows as a list."""
 
 
 class StoredSchedule(msgspec.Struct, omit_defaults=True):
@@ -73,9 +72,9 @@ def status_of(stored: StoredSchedule) -> ScheduleStatus:
     options: dict[str, Any] = {"missed": policy.missed, "overlap": policy.overlap, "jitter": policy.jitter}
     options |= {"group": terms.options.group or None, "priority": terms.options.priority or 0}
     when = Cron(timing.cron, tz=timing.tz, **options) if timing.cron else Every(timing.seconds, **options)
-    input = msgspec.msgpack.decode(terms.arguments)[0]
+    input = msgspec.msgpack.decode(without_names(terms.arguments))[0]
     return ScheduleStatus(
-        stored.name, when, terms.workflow, list(input.values()) if terms.is_positional else input, record.paused,
+        stored.name, when, terms.workflow, input, record.paused,
         None if record.paused or record.next_due is None else to_datetime(record.next_due), tuple(stored.started),
         tuple(run.id for run in record.active + record.waiting if not run.begun), tuple(record.history),
     )  # fmt: skip

@@ -55,7 +55,6 @@ class StateView(BaseStateView, State):
 
     key: KeyState
     definition: Definition
-    has_unknown_items: bool
 
     # The value
 

@@ -21,6 +21,7 @@ from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.placement.table import Table, explain_undeclared
 from quorate.app.values.hidden import conceal
+from quorate.app.values.names import without_names
 from quorate.app.workflows.journal.output_log import OutputPage
 from quorate.app.workflows.journal.records import Journal, Parent, WorkflowStatus, to_datetime
 from quorate.app.workflows.operations.component import JournalPage, Runs
@@ -325,6 +326,8 @@ def _without_parent(arguments: bytes) -> bytes:
 def to_plain_data(data: bytes) -> Any:
     """Decode a stored value to data that JSON can encode. Hidden parts, such as secrets, are masked."""
     data = conceal(data, shows_names=True)
+    with contextlib.suppress(msgspec.DecodeError, UnicodeError):
+        data = data and without_names(data)
     plain = _decode_plain(data)
     if isinstance(plain, str):  # one item of a list, such as a task's arguments, should not hide the others
         with contextlib.suppress(msgspec.DecodeError):

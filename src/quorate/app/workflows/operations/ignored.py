@@ -1,7 +1,7 @@
 """Finds stored values of a run that the current code would ignore, for ``quorate app runs check``. Changes nothing.
 
-A replay does not notice a renamed signal, or a renamed field that has a default. The run would silently continue
-without that value.
+A replay does not notice a renamed signal, or a field that was removed, or renamed together with its type. The run would
+continue without that value.
 """
 
 from __future__ import annotations
