@@ -16,7 +16,7 @@ LATE = Node("step", attempts=2, keep_late=True, timeout=0.2, seconds=1)
     [
         (PICKY, Edit("quorate.app.model.retry", "if self.on is None or isinstance(error, self.on):", "if True:")),
         (PICKY, Edit("quorate.app.model.retry", "if self.on is None or isinstance(error, self.on):", "if False:")),
-        (LATE, Edit(ATTEMPTS, "KEEP_LATE if step.policy.keeps_late else None", "None")),
+        (LATE, Edit(ATTEMPTS, "KEEP_LATE if self._keeps_late() else None", "None")),
     ],
     ids=["all errors are retried", "no error is retried", "a late result is discarded"],
 )

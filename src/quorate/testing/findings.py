@@ -36,10 +36,10 @@ _REPLAY_ADVICE: Final = (
 _ADVICE: Final = {
     "crash after": _REPEAT_ADVICE,
     "error after": _REPEAT_ADVICE,
-    "cancel before": "Each earlier action needs a compensation, and so does a child. A compensation also runs if its "
-    "action never happened. If run() catches q.Canceled, which `except Exception` does too, raise it again.",
+    "cancel before": "Each earlier action needs a compensation, and so does a child that start() has begun. A "
+    "compensation also runs if its action never happened. If run() catches q.Canceled, raise it again.",
     "cancel after": "Call on_failure() before the action that it undoes, and let it check whether undoing is still "
-    "right. If run() catches q.Canceled, which `except Exception` does too, raise it again.",
+    "right. If run() catches q.Canceled, raise it again.",
     "overlap at": "Two attempts can both pass a check before either acts. Let the other service decide in one request, "
     "with q.step_id() as an idempotency key.",
     "late at": "An action can arrive after its compensation. Let the compensation leave a mark that refuses it.",

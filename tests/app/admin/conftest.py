@@ -73,6 +73,6 @@ def worker(url, store):
 
 @pytest.fixture
 def impatient(monkeypatch):
-    """Sets a message aside after its first failure."""
-    monkeypatch.setattr(outbox, "RETRY", Retry(attempts=1, pause=0.01))
+    """Sets a message aside after its first failure, and lets later ones overtake it."""
+    monkeypatch.setattr(outbox, "RETRY", Retry(attempts=1, pause=0.01, keep_order=False))
     monkeypatch.setattr(scheduler, "RETRY_SECONDS", 0.01)

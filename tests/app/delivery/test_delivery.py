@@ -380,7 +380,7 @@ def set_aside(rig):
 @pytest.mark.parametrize("cause", ["own class", "raised by the program", "nested timeout", "nested own class"])
 @rigged
 async def test_failure_is_counted_whatever_its_class_is_called(rig, cause, monkeypatch):
-    monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=2, pause=0.01))
+    monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=2, pause=0.01, keep_order=False))
     sender, _ = declare(rig)
 
     @rig.app.sharded(slots=1)
@@ -474,7 +474,7 @@ async def test_receiver_chooses_attempts_and_pauses():
             await self.send(getattr(Stock.at(method), method))
             await self.send(Stock.at(method).later)
 
-        @q.call(idempotent=True, retry=q.Retry(attempts=4, pause=timedelta(seconds=10), pause_max=25))
+        @q.call(idempotent=True, retry=q.Retry(attempts=4, pause=timedelta(seconds=10), pause_max=25, keep_order=False))
         async def few(self) -> None:
             attempts["few"].append(rig.clock.now() - start)
             raise ValueError

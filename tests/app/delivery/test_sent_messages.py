@@ -136,7 +136,7 @@ async def test_target_must_be_idempotent(rig):
 
 @rigged
 async def test_message_that_keeps_raising_is_retried_with_growing_pauses_and_set_aside(rig, monkeypatch):
-    monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=5, pause=0.01))
+    monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=5, pause=0.01, keep_order=False))
     attempts = []
 
     async def refuse_negative(number):
@@ -156,8 +156,8 @@ async def test_message_that_keeps_raising_is_retried_with_growing_pauses_and_set
 
 @pytest.mark.parametrize("defect", [pytest.param("too large", marks=pytest.mark.own_store), "too slow"])
 @rigged
-async def test_message_that_can_never_be_stored_does_not_block_its_pair_forever(rig, defect, monkeypatch):
-    monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=2, pause=0.01))
+async def test_message_that_can_never_be_stored_is_set_aside(rig, defect, monkeypatch):
+    monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=2, pause=0.01, keep_order=False))
 
     @rig.app.sharded(slots=1)
     class Account(Counter):
@@ -251,9 +251,10 @@ async def test_messages_of_a_component_that_was_removed_and_added_again_arrive(r
     assert await inbox.at("b").received() == [1, 2, 3]
 
 
+@pytest.mark.parametrize("keep_order", [True, False])
 @rigged
-async def test_message_of_the_largest_size_is_set_aside_too(rig, monkeypatch):
-    monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=2, pause=0.01))
+async def test_message_of_the_largest_size_is_set_aside_too(rig, keep_order, monkeypatch):
+    monkeypatch.setattr(outbox, "RETRY", q.Retry(attempts=2, pause=0.01, keep_order=keep_order))
 
     @rig.app.sharded(slots=1)
     class Archive(Counter):
@@ -268,5 +269,5 @@ async def test_message_of_the_largest_size_is_set_aside_too(rig, monkeypatch):
 
     await rig.start()
     await Archive.at("a").post(rig.worker.store.value_max - 100)
-    await until(Archive.at("b").get, 1)
-    assert await rig.count_rows("entries/Archive/failed") == 1
+    await until(lambda: rig.count_rows("entries/Archive/failed"), 1)
+    await until(Archive.at("b").get, 0 if keep_order else 1)

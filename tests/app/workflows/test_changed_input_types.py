@@ -305,26 +305,51 @@ async def test_same_body_with_generated_fields_starts_a_run_once(way):
         assert await run.result(timeout=PATIENCE) == first.id
 
 
-@in_event_loop
-async def test_override_of_a_step_without_its_decorator_is_reported_once(caplog):
-    app = q.App("shop")
-
+def test_override_of_a_step_without_its_decorator_is_refused():
     class Base(q.Workflow[None, None]):
         async def run(self) -> None: ...
 
         @q.step
         async def charge(self) -> None: ...
 
-        @q.step
-        async def ship(self) -> None: ...
-
-    @app.workflow(slots=1)
     class Flow(Base):
         async def charge(self) -> None: ...
 
-        @q.step
-        async def ship(self) -> None: ...
+    with pytest.raises(quorate.ConfigError, match=r"Flow.charge\(\) overrides a step of Base.*add @q.step"):
+        q.App("shop").workflow(Flow)
 
-    async with run_app(app, workers=2):
-        (warning,) = [record.getMessage() for record in caplog.records if "overrides" in record.getMessage()]
-    assert warning.startswith("Flow: charge() overrides a step of Base without @q.step")
+
+@pytest.mark.parametrize("starter", ["parent", "schedule"])
+@in_event_loop
+async def test_input_waits_for_a_worker_that_knows_all_its_fields(starter):
+    def version(order_type):
+        app = q.App("shop")
+
+        @app.workflow(slots=1, where=["orders"])
+        class Checkout(q.Workflow[order_type, None]):
+            async def run(self, order):
+                received.append(order)
+
+        @app.workflow(slots=1, where=["parents"])
+        class Parent(q.Workflow[None, None]):
+            async def run(self) -> None:
+                await Checkout.at("7").execute(order)
+
+        return app, Checkout, Parent, app.schedules()
+
+    def was_refused():
+        outcomes = worker.host.environment.problems.outcomes.get("Checkout")
+        return outcomes is not None and "would drop input.coupon" in str(outcomes.recent())
+
+    received, order = [], WithCoupon("7", 5, coupon="half")
+    (old, *_), (new, checkout, parent, schedules) = version(Order), version(WithCoupon)
+    async with quorate.aio.local() as client, new.run(client, labels=["parents"]):
+        async with old.run(client, labels=["orders"]) as worker:
+            if starter == "parent":
+                await parent.at("7", timeout=PATIENCE).start(None)
+            else:
+                await schedules.set("daily", q.Every(86_400), checkout, order)
+                await schedules.trigger("daily")
+            await until(lambda: was_refused() or bool(received))
+        async with version(WithCoupon)[0].run(client, labels=["orders"]):
+            await until(lambda: received, [order])

@@ -20,7 +20,7 @@ class Slow:
     def __init__(self, **options):
         self.app = app = q.App("slow")
         self.may_return, self.attempts = threading.Event(), []
-        options |= {"timeout": 0.2, "retry": q.Retry(attempts=1)}
+        options = {"timeout": 0.2, "retry": q.Retry(attempts=1)} | options
 
         def work(error: str) -> str:
             self.attempts.append(q.attempt())
@@ -51,10 +51,11 @@ class Slow:
         raise AssertionError("the function has never begun")
 
 
+@pytest.mark.parametrize("options", [{"keep_late": True}, {"retry": q.Retry()}], ids=["by request", "before a retry"])
 @pytest.mark.parametrize("kind", ["task", "step"])
 @in_event_loop
-async def test_late_result_is_kept(kind, caplog):
-    slow = Slow(keep_late=True)
+async def test_late_result_is_kept(kind, options, caplog):
+    slow = Slow(**options)
     async with run_app(slow.app) as rig:
         run = await slow.start_and_overrun(rig, kind)
         slow.may_return.set()
@@ -65,7 +66,7 @@ async def test_late_result_is_kept(kind, caplog):
 
 @pytest.mark.parametrize("kind", ["task", "step"])
 @in_event_loop
-async def test_log_and_error_name_the_option(kind, caplog):
+async def test_last_attempt_times_out_and_names_the_option(kind, caplog):
     slow = Slow()
     async with run_app(slow.app) as rig:
         run = await slow.start_and_overrun(rig, kind)

@@ -28,6 +28,7 @@ from simulator.subjects import (
     outbox,
     policies,
     queues,
+    repetitions,
     schedules,
     stalls,
     tasks,
@@ -61,6 +62,8 @@ def generate(seed):
 
 
 def generate_with_starts(seed):
+    if seed >= repetitions.SEEDS.start:
+        return repetitions.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     if seed >= executions.SEEDS.start:
         return executions.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     if seed >= bursts.SEEDS.start:
@@ -96,6 +99,8 @@ def _generate_without_incident(seed):
     if seed >= queues.SEEDS.start:
         return queues.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     story = _draw_story(seed)
+    if story.accounts is not None and seed % 2:
+        story.accounts["keeps_order"] = False
     for extension in (outbox, tasks):
         if seed >= extension.SEEDS.start and (seed - extension.SEEDS.start) % extension.SEEDS.step == 0:
             story = extension.add_to(story)

@@ -159,7 +159,7 @@ def _check_run_goes_on(judge, attempt, term):
         since = max(term.back_at, attempt.ended) if attempt.how_ended == "succeed" else math.inf
     else:
         since = term.decided_at if attempt.how_ended in ("succeed", "canceled") else math.inf
-    if "timeout" in options and "keep_late" not in options:
+    if "timeout" in options and options.keys().isdisjoint(("keep_late", "is_plain")):
         observers = [one for one in stage.presence.terms if one.joined_at < term.decided_at < one.left_at]
         given_up_at = max((_end_of_patience(judge, term, one, options["timeout"]) for one in observers), default=since)
         since = min(since, given_up_at) if given_up_at < term.decided_at else since

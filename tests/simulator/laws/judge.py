@@ -322,4 +322,5 @@ class Judge:
             if attempt.how_ended == "canceled":
                 return True
             seconds += 10 * self.story.commit_latency
-        return seconds >= options.get("timeout", 600) - 1e-3 and "keep_late" not in options
+        is_kept = "keep_late" in options or ("is_plain" in options and attempt.number < options.get("attempts", 10))
+        return seconds >= options.get("timeout", 600) - 1e-3 and not is_kept

@@ -132,9 +132,12 @@ def _check_messages(judge):
             yield from _check_message_to_run(judge, request, effects[request.token].at, undeliverable)
         if request.options.get("method") != "forward":
             continue
-        receiver, count, _ = request.options["arguments"]
+        receiver, count, *_ = request.options["arguments"]
         for label in (f"{request.token} message {number}" for number in range(count)):
-            if label.encode() in undeliverable or (label not in effects and judge.may_miss_write(label)):
+            may_be_late = label not in effects or not judge.story.accounts.get("keeps_order", True)
+            if (label.encode() in undeliverable and may_be_late) or (
+                label not in effects and judge.may_miss_write(label)
+            ):
                 continue
             if label not in effects:
                 yield Violation(LAW, "a message takes effect", f"{label!r} was sent, and has no effect")

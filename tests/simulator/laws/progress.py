@@ -149,7 +149,13 @@ def _find_due_rows(judge):
     """Yield a candidate violation for each stored message or reminder that should have been delivered by now."""
     wall_time = judge.stage.caller.wall_time()
     for (component, key), rows in judge.store_history.rows.items():
-        blocked_pairs = set()
+        # A message to an account that is set aside keeps the later ones of its pair waiting.
+        keeps_order = (judge.story.accounts or {}).get("keeps_order", True)
+        blocked_pairs = {
+            name[:PAIR_BYTES]
+            for (kind, name), data in rows.items()
+            if kind == "failed" and keeps_order and judge.store_history.read_message(data)[1] == "add"
+        }
         for kind, name in sorted(rows):
             if kind == "message":
                 receiver, method, failures = judge.store_history.read_message(rows[kind, name])

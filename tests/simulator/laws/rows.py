@@ -33,7 +33,10 @@ def check(judge):
             yield from check_times(judge, row, history)
     yield from _check_order_of_starts(judge)
     order = {effect.label: number for number, effect in enumerate(store_history.effects)}
-    rows = [row for row in judge.stage.sent_rows if row.label in order and not is_set_aside(judge, row)]
+    keeps_order = (judge.story.accounts or {}).get("keeps_order", True)
+    rows = [
+        row for row in judge.stage.sent_rows if row.label in order and (keeps_order or not is_set_aside(judge, row))
+    ]
     for first, second in itertools.combinations(rows, 2):
         must_come_first = first.transaction is second.transaction or first.transaction.committed_at <= second.at
         if must_come_first and first.receiver == second.receiver and order[first.label] > order[second.label]:

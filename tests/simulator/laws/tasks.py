@@ -6,11 +6,30 @@ treat a task as a workflow of one step.
 """
 
 import collections
+import itertools
 
+from simulator.laws import keeping
 from simulator.laws.judge import Violation
 
 LAW = "once"
 _NO_DUPLICATE_RULE = "a retry starts no task twice"
+
+
+def _has_started_erased_task(judge, attempt):
+    """Return whether an attempt has started a task for the second time, although no operator has erased the first.
+
+    An attempt that has been given away may still run after its step has succeeded.
+    """
+    runs = [one for one in judge.store_history.histories if one.input == attempt.task_input]
+    is_repeated = any(
+        first.id == second.id and attempt.began <= second.since <= attempt.until
+        for first, second in itertools.combinations(runs, 2)
+    )
+    has_operator = any(
+        request.action in ("erase", "erase_runs", "end") and request.began <= attempt.until
+        for request in judge.requests
+    )
+    return is_repeated and not has_operator and not keeping.may_be_discarded(judge, attempt, attempt.until)
 
 
 def check(judge):
@@ -25,6 +44,12 @@ def check(judge):
             yield Violation(LAW, _NO_DUPLICATE_RULE, text)
         elif count < attempt.started_tasks:
             yield Violation(LAW, "each start of a step is a task", text)
+        elif _has_started_erased_task(judge, attempt):
+            yield Violation(LAW, _NO_DUPLICATE_RULE, f"the {attempt} has started a task again that was erased")
+    for request in judge.requests:
+        has_no_task = request.options.get("method") == "start_task" and request.token not in ids_by_input
+        if has_no_task and (request.has_succeeded or "was started with another input" in str(request.error)):
+            yield Violation(LAW, "each call starts its own task", f"{request} has started none")
     for input, task_ids in ids_by_input.items():
         parent, is_started_by_run, _ = input.partition(" starts ")
         # Allow one task for each run that had the parent's id, and one more for each resume(from_step=...), which may

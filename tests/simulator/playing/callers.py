@@ -293,13 +293,15 @@ class Caller:
         """Call a method of a component in ``accounts.py``, and pass the request's token as its first argument.
 
         The token is a unique label. But calls of ``add`` with the same ``account`` and ``key`` count as retries of one
-        request: they share a token and an idempotency key. The daemon ``Branch`` ignores ``key``.
+        request: they share a token and an idempotency key. Calls of ``start_task`` share only the key. The daemon
+        ``Branch`` ignores ``key``.
         """
         if "Account" not in self._globals:
             return None
         if key is not None and method == "add" and account != "Branch":
             self._request.token, arguments = f"[{account.lower()}.{key}]", ()
-        reference = self._account(account, f"key {key}" if key is not None and method == "add" else None)
+        has_key = key is not None and method in ("add", "start_task")
+        reference = self._account(account, f"key {key}" if has_key else None)
         return await getattr(reference, method)(self._request.token, *arguments)
 
     async def send(self, run, how="start", account="a", group=None, priority=None, after=None, deadline=None):

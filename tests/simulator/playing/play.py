@@ -275,17 +275,20 @@ class Director:
     def _end_runs(self):
         while self.stage.store_history.find_rows("message") and self.world.now < self.judge.first_idle_at + 10_000:
             self._jump_clock(61)  # more than the longest retry pause, so messages that runs refuse are resent
+            if violations := self._drop_set_aside_messages():  # others may wait behind them
+                return violations
         for action in ("cancel", "end", "end", "end"):  # repeated, because a run's clean-up may start new runs
             if violations := self._request_for_each_run(action, [history.name for history in self._open_runs()]):
                 return violations
-        if self.stage.store_history.find_rows("failed") and (
-            violations := self._request_for_each_run("settle", [None], how="drop")
-        ):
+        if violations := self._drop_set_aside_messages():
             return violations
         if "expire" in (self.story.accounts or {}):
             return self._request_for_each_run("erase", ["Bank/"] * ("has_others" in self.story.accounts))
         keys = {f"{component}/{key.decode()}" for component, key, _ in self.stage.store_history.find_rows("head")}
         return self._request_for_each_run("erase", sorted(key for key in keys if key.startswith(("Account/", "Bank/"))))
+
+    def _drop_set_aside_messages(self):
+        return self.stage.store_history.find_rows("failed") and self._request_for_each_run("settle", [None], how="drop")
 
     def _let_days_pass(self):
         for seconds in CLOCK_JUMP_SECONDS:

@@ -126,7 +126,7 @@ class Stage:
         self.drains = []
         self.store_errors = _record_store_errors(world)
         self.dispatchers = _record_dispatchers(world)
-        StepPolicy.keeps_late = StepPolicy.keep_late  # also for async steps; see policies.py
+        StepPolicy.may_end_late = property(self._acts_as_plain)  # see policies.py
         self.clocks_set_at = []
         """The true times at which a clock has jumped."""
         self.clocks = Clocks()
@@ -137,6 +137,9 @@ class Stage:
         self.stall_marks = StallMarks(world, self.workers)
         self._waits = {}
         self.cluster.on_placement, self.cluster.has_local_node = self._note_placement, story.has_local_node
+
+    def _acts_as_plain(self, policy):
+        return policy.keep_late or self.program.steps.get(policy.function.__name__, {}).get("is_plain", False)
 
     def _note_placement(self, event):
         self.placement.on_change(event)

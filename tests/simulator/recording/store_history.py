@@ -302,8 +302,8 @@ def _segment_for_write(history, write):
 
 
 def _convert_task_journal(task, entries):
-    """Make a task's journal look like a one-step workflow's, and unwrap its input, which is a list of arguments."""
-    order, *_ = entries["input"].value
+    """Make a task's journal look like a one-step workflow's, and unwrap its input, which maps names to arguments."""
+    order, *_ = entries["input"].value.values()
     entries["input"].value = order
     for entry in entries.values():
         if entry.kind == "step":

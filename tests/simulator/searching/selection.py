@@ -23,6 +23,7 @@ from simulator.subjects import (
     outbox,
     policies,
     queues,
+    repetitions,
     schedules,
     stalls,
     tasks,
@@ -30,7 +31,7 @@ from simulator.subjects import (
 
 _EXTENSIONS = (
     schedules, outbox, tasks, policies, queues, enqueuing, arrivals, hosting, coincidences, erasures, defaults, chains,
-    stalls, bursts, executions,
+    stalls, bursts, executions, repetitions,
 )  # fmt: skip
 ALL_SEEDS = sorted({*search.DEFAULT_SEEDS, *(seed for extension in _EXTENSIONS for seed in extension.SEEDS)})
 CATCHING_SEEDS = Path(__file__).with_name("catching_seeds.json")

@@ -17,7 +17,7 @@ Effects = list[tuple[str, str]]
 
 def declare_accounts(
     witness, names, app, order_class, *, slots=2, pipeline=False, passivate=600, expire=None, max_active=100,
-    has_others=False,
+    has_others=False, keeps_order=True,
 ):  # fmt: skip
     """Declare the sharded component ``Account``, and return its class.
 
@@ -79,10 +79,15 @@ def declare_accounts(
                     raise Broken(label)
             return token
 
-        @q.call(idempotent=True, retry=q.Retry(attempts=3, pause=0.3), timeout=20, retention=86_400)
+        @q.call(
+            idempotent=True, retry=q.Retry(attempts=3, pause=0.3, keep_order=keeps_order), timeout=20, retention=86_400
+        )
         async def add(
-            self, label: str, seconds: float = 0.0, plan: tuple[str, ...] = (), order: order_class | None = None
-        ) -> str:
+            self, label: str, seconds: float = 0.0, plan: tuple[str, ...] = (), order: order_class | None = None,
+            nests: bool = False,
+        ) -> str:  # fmt: skip
+            if nests:
+                await Account.at("c").add(f"{label} nested")
             return await self.store(label, seconds, plan)
 
         @q.call
@@ -118,12 +123,18 @@ def declare_accounts(
             async with witness.hold_permit(names.get("pool"), group, 1, timeout):
                 return await self.store(label, seconds)
 
+        @q.call(idempotent=True)
+        async def start_task(self, label: str, task: str) -> str:
+            await names[task].start(order_class(token=label))
+            return await self.store(label)
+
         # Messages
 
         @q.call(idempotent=True)
-        async def forward(self, label: str, to: str, count: int, plan: tuple[str, ...]) -> str:
+        async def forward(self, label: str, to: str, count: int, plan: tuple[str, ...], nests: bool = False) -> str:
             for number in range(count):
-                await self.send(Account.at(to).add, f"{label} message {number}", plan=plan if number == 0 else ())
+                options = {"plan": plan, "nests": nests} if number == 0 else {}
+                await self.send(Account.at(to).add, f"{label} message {number}", **options)
             return await self.store(label)
 
         @q.call(idempotent=True)

@@ -11,7 +11,7 @@ from simulator.stories.accounts import declare_accounts
 from simulator.subjects import schedules
 
 _STEP_OPTIONS = (
-    "attempts timeout concurrency on_exhausted keep_late is_picky limit transaction "  # of the step's decorator
+    "attempts timeout concurrency on_exhausted keep_late is_plain is_picky limit transaction "  # of its decorator
     "seconds plan is_selective is_stubborn emits emits_late acquires calls starts padding takes_order "  # of its body
     "asks"
 )

@@ -1,7 +1,8 @@
 """Gives the steps and tasks of a story ``Retry(on=)`` and ``keep_late=True``.
 
 A step with ``is_picky`` lists the errors that it retries, and where its plan says "give up", it raises another one.
-The simulator has no threads. So a step with ``keep_late`` is async, and ignores its timeout as a thread does.
+The simulator has no threads. So a step with ``keep_late`` or ``is_plain`` is async. It ignores its timeout as a thread
+does if Quorate is going to keep its outcome.
 """
 
 from simulator.generating.features import Features

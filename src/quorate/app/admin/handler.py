@@ -198,6 +198,7 @@ class RequestHandler:
                 entries = [entry for entry in await asyncio.gather(*finding) if entry is not None]
                 if not entries:
                     continue
+                await state.load()
                 changes = Changes()
                 for entry in entries:
                     message = msgspec.msgpack.decode(entry.value or b"", type=StoredMessage)
@@ -205,7 +206,12 @@ class RequestHandler:
                         self._check_may_drop(owned, message)
                     if entry.kind == "failed":
                         changes.add(Entry("failed", entry.name, None))
-                        if request.action == "retry":  # under a new number: the receiver has skipped the old one
+                        if message.holds_pair:
+                            changes.fields["holding"] = max(changes.fields.get("holding", state.latest.holding) - 1, 0)
+                        if request.action == "retry" and message.holds_pair:
+                            restored = msgspec.structs.replace(message, failures=0, error="", holds_pair=False)
+                            changes.restore_message(entry.name, restored.encode())
+                        elif request.action == "retry":  # under a new number: the receiver has skipped the old one
                             is_overtaken = entry.name in request.overtaken
                             changes.messages.append(
                                 msgspec.structs.replace(message, failures=0, error="", is_overtaken=is_overtaken)

@@ -206,6 +206,8 @@ class Inspector:
             return False
         message, pair = _message(row), row.name[:PAIR_BYTES]
         sender = self._address(row)
+        if message.holds_pair:
+            return message.is_overtaken
         if message.is_overtaken or await self._reader.scan(sender, "message", pair, prefix_end(pair), 1):
             return True
         if message.component not in self.admin.table.declarations:

@@ -12,15 +12,20 @@ from collections.abc import Hashable
 from typing import Final, cast, final
 from urllib.parse import unquote
 
+import msgspec
+
 from quorate.app.cleanup.compaction import ANY_MAP, compact
 from quorate.app.cleanup.erasure import sweep_erased
 from quorate.app.core._core import Changes
+from quorate.app.core.records.head import Result
 from quorate.app.core.records.rows import SWEEP_ERASED, SWEEP_HEAD
 from quorate.app.delivery.fair_queue import QueuePolicy
+from quorate.app.delivery.poison import TRIAL
 from quorate.app.delivery.receipts import SWEEP_RECEIPT, release
 from quorate.app.delivery.work import Done, Queue, QueueId, Verdict, WorkItem, WorkKind
 from quorate.app.state.key import PAGE_ENTRIES, KeyState
-from quorate.app.state.runs import STEP_RESULT, hold_result
+from quorate.app.state.origins import may_repeat, next_look
+from quorate.app.state.runs import HOLD_AGAIN_SECONDS, STEP_RESULT, hold_result, postpone_result, record_of
 from quorate.app.state.store import Address, Entry, Kind
 from quorate.client.keys import prefix_end
 
@@ -30,6 +35,8 @@ SWEEPING: Final = QueuePolicy(512, 512)
 """As many sweeps start at a time as a key with ``pipeline=True`` can create during one commit."""
 PAGES_MAX: Final = 8
 """The maximum number of commits that the sweep of one map has in the queue of its key."""
+SIGNAL_KEY_SECONDS: Final = 30 * 86_400.0
+"""For how long a run remembers the ``idempotency_key`` of a signal from before a ``restart()``."""
 
 
 @final
@@ -70,6 +77,10 @@ async def _sweep(state: KeyState, kind: Kind, name: bytes) -> float | None:
         return None if entry is None else entry.due
     if kind == "result" and name.startswith(STEP_RESULT) and (due := await hold_result(state, name)):
         return due
+    if kind == "result" and not name.startswith((STEP_RESULT, TRIAL)):
+        result = msgspec.msgpack.decode(entry.value or b"", type=Result)
+        if await _is_still_needed(state, result, now):
+            return await postpone_result(state, name, max(next_look(result.expires, now), now + HOLD_AGAIN_SECONDS))
     if kind == "sweep" and name.startswith(SWEEP_RECEIPT):
         return await release(state, name.removeprefix(SWEEP_RECEIPT))
     if kind == "sweep" and name == SWEEP_ERASED:
@@ -88,6 +99,16 @@ async def _sweep(state: KeyState, kind: Kind, name: bytes) -> float | None:
         )
     await state.submit(changes, merge=True).wait()
     return None
+
+
+async def _is_still_needed(state: KeyState, result: Result, now: float) -> bool:
+    """Return whether a result has to stay although it has expired."""
+    if result.role == "signal" and (run := record_of(state.latest)).may_go_on:
+        # A run that restarts may never end, so it cannot keep the keys of all its signals.
+        is_recent = result.expires > max(run.started, run.restarted) or now < result.expires + SIGNAL_KEY_SECONDS
+        if is_recent and result.incarnation == state.latest.incarnation:
+            return True
+    return result.origin is not None and await may_repeat(state.slot.storage, result.origin)
 
 
 async def _sweep_map(state: KeyState, generation: bytes) -> bool:

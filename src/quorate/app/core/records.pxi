@@ -33,7 +33,7 @@ cdef extern from *:
         cdef object expires "slots[CALL_ID[3]]", digest "slots[CALL_ID[4]]", counts "slots[CALL_ID[5]]"
         cdef object still_open "slots[CALL_ID[6]]", lowest_of_key "slots[CALL_ID[7]]"
         cdef object is_for_message "slots[CALL_ID[8]]", request_digest "slots[CALL_ID[9]]"
-        cdef object shape "slots[CALL_ID[10]]"
+        cdef object shape "slots[CALL_ID[10]]", origin "slots[CALL_ID[15]]", role "slots[CALL_ID[16]]"
 
     ctypedef class quorate.app.core.records.slots.Claim [object ClaimRecord, check_size ignore]:
         cdef object worker "slots[CLAIM[0]]", session "slots[CLAIM[1]]", epoch "slots[CLAIM[2]]"
@@ -50,6 +50,7 @@ cdef extern from *:
         cdef object message "slots[EXTRA[3]]", skip "slots[EXTRA[4]]", after "slots[EXTRA[5]]"
         cdef object inherited "slots[EXTRA[6]]", still_open "slots[EXTRA[7]]", is_for_message "slots[EXTRA[8]]"
         cdef object request_digest "slots[EXTRA[9]]", sender "slots[EXTRA[10]]", shape "slots[EXTRA[11]]"
+        cdef object origin "slots[EXTRA[12]]"
 
     ctypedef class quorate.app.core.records.head.Head [object HeadRecord, check_size ignore]:
         cdef object schema "slots[HEAD[0]]", value "slots[HEAD[1]]", results "slots[HEAD[2]]"
@@ -57,6 +58,7 @@ cdef extern from *:
         cdef object generations "slots[HEAD[6]]", sent "slots[HEAD[7]]", unsent "slots[HEAD[8]]"
         cdef object incarnation "slots[HEAD[9]]", is_erasing "slots[HEAD[10]]", series "slots[HEAD[11]]"
         cdef object written_by "slots[HEAD[12]]", indexed "slots[HEAD[13]]", journal "slots[HEAD[14]]"
+        cdef object holding "slots[HEAD[15]]"
 
     ctypedef class quorate.app.core.records.messages.Receipt [object ReceiptRecord, check_size ignore]:
         cdef object sequence "slots[RECEIPT[0]]", is_skipped "slots[RECEIPT[1]]", epoch "slots[RECEIPT[2]]"

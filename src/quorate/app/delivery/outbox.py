@@ -7,8 +7,9 @@ receiver recognizes its sequence number.
 The rows of a slot do not say where a message goes. So a pair that was read from the store is first *routed*: its first
 message is read, and the pair joins the queue of its receiver.
 
-A message whose method keeps failing is set aside. An earlier attempt may still be in flight then, so the receiver is
-first told to skip the number. An operator can therefore retry the message without its taking effect twice.
+A message whose method keeps failing is set aside. Normally it *holds* its pair: it keeps its number, and the later
+messages wait until an operator has retried or dropped it. If they may overtake it instead, a retry gets a new number.
+An earlier attempt may still be in flight, so the receiver is then first told to skip the old one.
 """
 
 from __future__ import annotations
@@ -66,6 +67,9 @@ SENDING: Final = QueuePolicy(128, 16, keeps_task=True)
 RETRYING: Final = QueuePolicy(32, 16, is_retry=True)
 BATCH_MESSAGES: Final = 64
 ERROR_MAX: Final = 500
+FAILED_PER_PAGE: Final = 8
+HELD_SECONDS: Final = 600.0
+"""How often a held pair is looked at. A retry or a drop wakes it at once, but an erase of its sender does not."""
 
 _decode: Final = msgspec.msgpack.Decoder(StoredMessage).decode
 _decode_is_skipped: Final = msgspec.msgpack.Decoder(bool).decode
@@ -174,9 +178,15 @@ class Outbox(WorkKind):
             return Later(due)
         messages = [_decode(entry.value or b"") for entry in entries[:count]]
         receiver = self._locate(messages[0])
+        if state.latest.holding and (first := await _find_holding_message(state, item.name)) is not None:
+            reason = f"it waits for the message {first.id}, which is set aside: see `quorate app messages`"
+            return Failed(reason, 1, now + HELD_SECONDS)
         owner = self.find_owner(receiver, messages[0].method)
         if isinstance(owner, Absent):
             return owner
+        if messages[0].failures and self._must_hold_pair(messages[0]):
+            await self._set_aside(state, item, Changes(), entries[0], messages[0], holds_pair=True)
+            return Done(len(entries) > 1)
         sender = (*item.owned.slot_id, item.key)
         calls = self._prepare(sender, receiver, entries, messages, item.owned.state.since, now)
         try:
@@ -189,21 +199,51 @@ class Outbox(WorkKind):
             if isinstance(outcome, QuorateError):
                 verdict = self._judge(state, changes, entry, message, outcome, owner)
                 break
+            is_skipped = _decode_is_skipped(outcome)  # then the receiver refuses those behind it
+            if is_skipped and message.failures:
+                await self._set_aside(state, item, changes, entry, message, holds_pair=False)
+                return Done(True)
             changes.remove_message(entry.name)
-            if _decode_is_skipped(outcome):  # the receiver has skipped it, and refuses those behind it
-                changes.add(Entry("failed", entry.name, entry.value))
-                target = f"{message.component}.{message.method}"
-                self._problems.count("set aside", item.owned.definition, state.shown, target, message.error)
+            if is_skipped:  # an operator has retried it, but a worker with other options had its number skipped before
+                changes.messages.append(message)
                 verdict = Done(True)
-                await state.load()
-                while state.latest.is_erasing:  # the erase would delete this entry too
-                    await state.unbundle()
                 break
         if changes:
-            if self.relays and (note := self.relays.get(item.owned.slot_id[0])):
-                note(receiver, sum(entry.value is None for entry in changes.entries.values()))
-            await state.commit(changes)
+            await self._commit(state, receiver, changes)
         return verdict
+
+    async def _commit(self, state: KeyState, receiver: Address, changes: Changes) -> None:
+        if self.relays and (note := self.relays.get(state.address.component)):
+            note(receiver, sum(entry.value is None for entry in changes.entries.values()))
+        await state.commit(changes)
+
+    def _must_hold_pair(self, message: StoredMessage) -> bool:
+        """Return whether a message has used up its attempts, and must not be overtaken.
+
+        A run refuses a request for good, as it does a second start, so its other messages need not wait.
+        """
+        definition = self.definitions[message.component]
+        policy = definition.methods[message.method].retry or RETRY
+        is_used_up = policy.attempts is not None and message.failures >= policy.attempts
+        return is_used_up and policy.keep_order and not definition.is_workflow
+
+    async def _set_aside(
+        self, state: KeyState, item: WorkItem, changes: Changes, entry: Entry, message: StoredMessage, *,
+        holds_pair: bool,
+    ) -> None:  # fmt: skip
+        """Commit ``changes``, together with the move of a message out of the outbox."""
+        target = f"{message.component}.{message.method}"
+        self._problems.count("set aside", item.owned.definition, state.shown, target, message.error)
+        await state.load()
+        while state.latest.is_erasing:  # the erase would delete this entry too
+            await state.unbundle()
+        changes.remove_message(entry.name)
+        data = entry.value
+        if holds_pair:
+            data = _encode_within(msgspec.structs.replace(message, holds_pair=True), state.slot.storage.store.value_max)
+            changes.fields["holding"] = state.latest.holding + 1
+        changes.add(Entry("failed", entry.name, data))
+        await self._commit(state, self._locate(message), changes)
 
     def _prepare(
         self, sender: tuple[str, Slot, bytes], receiver: Address, entries: list[Entry],
@@ -247,7 +287,23 @@ class Outbox(WorkKind):
 
 
 def _count_failure(message: StoredMessage, error: QuorateError, bytes_max: int) -> bytes:
-    """Return a stored message with one more failure. The text of the error is left out if it does not fit."""
+    """Return a stored message with one more failure."""
     message = msgspec.structs.replace(message, failures=message.failures + 1, error=str(error)[:ERROR_MAX])
+    return _encode_within(message, bytes_max)
+
+
+def _encode_within(message: StoredMessage, bytes_max: int) -> bytes:
+    """Return the stored form of a message. The text of its error is left out if it does not fit."""
     data = message.encode()
     return data if len(data) <= bytes_max else msgspec.structs.replace(message, error="").encode()
+
+
+async def _find_holding_message(state: KeyState, pair: bytes) -> StoredMessage | None:
+    """Return the message that is set aside and holds a pair, if there is one."""
+    start = pair
+    while entries := await state.scan("failed", start, prefix_end(pair), FAILED_PER_PAGE):
+        for entry in entries:
+            if (message := _decode(entry.value or b"")).holds_pair:
+                return message
+        start = entries[-1].name + b"\0"
+    return None

@@ -101,7 +101,7 @@ class StepCall(Incoming):
     async def _answer_repeated_start(self, state: StateView) -> msgspec.Raw:
         run: Any = state.home.component
         try:
-            difference = await run._compare_repeated_start(*self.method.decode_arguments(self.call.arguments))
+            difference = await run._compare_repeated_start(*self.method.decode_arguments(self.call.arguments)[:2])
         except NoSuchRun:
             return _encode_verdict(ERASED)
         return _CREATED if difference is None else _encode_verdict(DIFFERENT, difference.encode())

@@ -57,6 +57,8 @@ class RunEraser:
 
         async def erase(state: KeyState) -> None:
             try:
+                if request.is_early and (origin := record_of(state.latest).origin) and origin not in done_origins:
+                    raise Rejected("the step that has started it may be repeated")
                 await self._erase(owned, state, request, gone_rows, reminders.get(state.address, ()), start_by)
             except Rejected as error:
                 spared[state.address.key] = str(error)
@@ -70,6 +72,7 @@ class RunEraser:
             ends = {at: run.ended for at, run in records.items() if run.ended and not run.parents}
             reminders = await self._finders[workflow].find(ends)
             gone_rows = await self._retention.find_deleted_source_rows(workflow, states)
+            done_origins = await self._retention.find_done_origins(states) if request.is_early else set()
             await gather_all(map(erase, states))
         return spared
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, final
 
+from quorate._switches import check_switch
 from quorate.app.common.durations import Duration, to_seconds
 from quorate.app.common.entropy import random_fraction
 from quorate.app.model.clock import Clock
@@ -44,14 +45,16 @@ def mark_retried[E: BaseException](error: E, is_retried: bool) -> E:
 class Retry:
     """What happens when a step or the method of a message fails: ``retry=q.Retry(attempts=3)``.
 
-    * ``attempts``: after this many failures a step has failed, and a message is set aside, so that the next one
-      follows. With None there is no limit, and no later message from the same sender overtakes it.
+    * ``attempts``: after this many failures a step has failed, and a message is set aside for an operator. With None
+      there is no limit.
     * ``pause``: the pause after the first failure. It doubles with each further one, up to ``pause_max``.
     * ``pause_max``: by default 60 seconds, or ``pause`` if that is longer. So a ``pause`` of a minute or more never
       doubles unless you pass this too.
     * ``on``: an exception class, or several. A step or a task is then retried only after these errors and their
       subclasses, and any other error acts as :class:`GiveUp` does. A timeout is a ``TimeoutError``. The death of a
       child process or a worker is always retried. Messages cannot have this option.
+    * ``keep_order``: whether the later messages from the same sender to the same key wait for a message that is set
+      aside. Pass False if they do not depend on it.
 
     Each pause is shortened at random by up to a fifth, so that work that failed together does not return together.
 
@@ -62,11 +65,13 @@ class Retry:
     pause: float
     pause_max: float
     on: tuple[type[BaseException], ...] | None
+    keep_order: bool
 
     def __init__(
         self, *, attempts: int | None = 10, pause: Duration = 1.0, pause_max: Duration | None = None,
-        on: type[BaseException] | Iterable[type[BaseException]] | None = None,
+        on: type[BaseException] | Iterable[type[BaseException]] | None = None, keep_order: bool = True,
     ) -> None:  # fmt: skip
+        check_switch("keep_order", keep_order)
         if attempts is not None and (type(attempts) is not int or attempts < 1):
             raise InvalidArgument(
                 f"invalid attempts={attempts!r}: expected a whole number of at least 1, or None for no limit"
@@ -81,6 +86,7 @@ class Retry:
         object.__setattr__(self, "pause", first)
         object.__setattr__(self, "pause_max", longest)
         object.__setattr__(self, "on", None if on is None else _to_classes(on))
+        object.__setattr__(self, "keep_order", keep_order)
 
     def covers(self, error: BaseException) -> bool:
         """Return whether a step that has raised ``error`` may be retried. A group is covered if all its members are.

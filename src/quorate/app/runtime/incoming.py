@@ -11,7 +11,8 @@ from typing import Any, final
 
 import msgspec
 
-from quorate.app.core._core import Line, TooLarge
+from quorate.app.core._core import Line, TooLarge, new_message_id
+from quorate.app.core.records.call_id import CallId, fingerprint
 from quorate.app.core.records.failures import CallPrevented, encode_error
 from quorate.app.core.records.wire import CREDITS, Call, End, Reply, SendAnswer
 from quorate.app.model.component import Component
@@ -19,6 +20,7 @@ from quorate.app.model.context import read_only_refusal
 from quorate.app.model.functions import resolve
 from quorate.app.model.methods import Method
 from quorate.app.runtime.invocation import Invocation, Refused
+from quorate.app.state.results import reserve
 from quorate.app.state.view import StateView
 from quorate.errors import (
     AccessDenied,
@@ -32,6 +34,22 @@ from quorate.errors import (
 )
 
 __all__ = ["Cast", "Incoming", "Stream"]
+
+
+@final
+class _Reservation:
+    """The barrier of a call that has drawn a salt. Its first use stores the salt."""
+
+    def __init__(self, state: StateView, call_id: CallId) -> None:
+        self._state, self._call_id = state, call_id
+        self._storing, self._is_stored = asyncio.Lock(), False
+
+    async def __call__(self) -> None:
+        await self._state.wait_until_durable()
+        async with self._storing:
+            if not self._is_stored:
+                await reserve(self._state.key, self._call_id)
+                self._is_stored = True
 
 
 class Incoming(Invocation):
@@ -48,26 +66,66 @@ class Incoming(Invocation):
         return self.around(functools.partial(self.method.start, component, arguments))
 
     async def _run_middleware(self, component: Component[Any], state: StateView) -> Any:
-        """Once the method has raised after a write, middleware can neither repeat it nor have its writes committed."""
+        """Once the method has raised after a write, middleware can neither repeat it nor have its writes committed.
+
+        A call with an ``idempotency_key`` keeps what its method has returned, because a repetition passes through the
+        middleware again. It keeps nothing if the middleware has answered in place of the method.
+        """
         arguments = self._arguments()
         failure: BaseException | None = None
+        is_from_key = self.id is not None and self.id.is_from_key
+        self.kept = False if is_from_key else None
 
         async def proceed() -> Any:
             nonlocal failure
             if failure is not None:
                 raise failure
-            writes = state.attempted_writes
+            writes, self.kept = state.attempted_writes, None
             try:
-                return await self.method.start(component, arguments)
+                result = await self.method.start(component, arguments)
             except BaseException as error:
                 if state.attempted_writes > writes:
                     failure = error
                 raise
+            if is_from_key:
+                with contextlib.suppress(CallFailed, Refused):  # the middleware may yet convert the result
+                    self.kept = msgspec.Raw(self._encode(result))
+            return result
 
         result = await self.around(proceed)
         if failure is not None:
             raise failure
         return result
+
+    async def _repeat(self, earlier: msgspec.Raw | QuorateError) -> Any:
+        """Answer a repeated call through the middleware, whose ``proceed()`` gets the outcome of the lookup."""
+        unchanged = None
+
+        async def proceed() -> Any:
+            nonlocal unchanged
+            if isinstance(earlier, QuorateError):
+                raise Refused(earlier)
+            result = self.method.decode_result(bytes(earlier))
+            unchanged = self.method.encode_result(result)
+            return result
+
+        data = self.method.encode_result(await self.around(proceed))
+        return earlier if data == unchanged else msgspec.Raw(data)  # only the stored bytes mark all secrets
+
+    def derive_id(self, name: str) -> str:
+        """Return an id that is the same in each attempt at this call, and differs for any other call.
+
+        An ``idempotency_key`` can be used for a new call once its result has expired. So the first attempt draws a
+        salt, and stores that in place of its result before it can pass the id on.
+        """
+        call_id = self.call_id
+        assert call_id is not None, "this call is idempotent, and is running"
+        nested = call_id.nested(name)
+        if not call_id.is_from_key:
+            return fingerprint(nested.caller, nested.number)
+        if not call_id.salt:
+            call_id.salt, self.barrier = new_message_id().encode(), _Reservation(self.activation.state, call_id)
+        return fingerprint(nested.caller, call_id.salt)
 
     def _arguments(self) -> tuple[Any, ...]:
         try:

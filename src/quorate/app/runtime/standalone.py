@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from typing import final
 
 from quorate.app.common.variables import current_headers
 from quorate.app.model.context import Context, Runtime, current
@@ -11,7 +12,16 @@ from quorate.app.model.extensions import CallInfo, Proceed
 from quorate.app.model.functions import resolve
 from quorate.errors import CallFailed
 
-__all__ = ["run_standalone"]
+__all__ = ["JobContext", "run_standalone"]
+
+
+@final
+class JobContext(Context):
+    """The context of one attempt at a run of a job."""
+
+    run_id: str
+    starts: dict[str, dict[bytes, int]] | None = None
+    """Counts the tasks that the attempt has started, by name and arguments."""
 
 
 async def run_standalone(
@@ -22,6 +32,9 @@ async def run_standalone(
     Middleware and observers see it as ``call``. Cancelling this coroutine cancels the function without waiting for it.
     """
     context, extensions = Context(where), runtime.extensions
+    if call is not None and call.kind == "job":
+        context = JobContext(where)
+        context.run_id = call.key
     context.runtime, context.deadline = runtime, None if limit is None else time.monotonic() + limit
 
     async def run() -> CallFailed | None:

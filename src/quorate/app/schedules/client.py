@@ -66,14 +66,15 @@ class Schedules:
             )
         if isinstance(target, Task):
             args, kwargs = (target.input(*args, **kwargs),), {}
-        arguments = workflow.methods["start"].encode_message(args, kwargs)
+        start = workflow.methods["start"]
+        arguments = start.encode_message(args, kwargs)
         if len(arguments) > ARGUMENTS_BYTES_MAX:
             raise LimitExceeded(
                 f"the arguments of the schedule {name!r} have {len(arguments):,} bytes, and at most "
                 f"{ARGUMENTS_BYTES_MAX:,} fit: store the data elsewhere, and pass a reference to it"
             )
         options = StartOptions(when.group or "", int(when.priority))
-        await reference.set(Terms(when._timing, when._policy, options, workflow.name, arguments))
+        await reference.set(Terms(when._timing, when._policy, options, workflow.name, arguments, start.signature))
 
     async def get(self, name: str) -> ScheduleStatus | None:
         """Return the schedule called ``name``, or None. Raises InvalidArgument for an invalid name."""

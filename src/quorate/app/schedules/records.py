@@ -28,6 +28,8 @@ class Terms(msgspec.Struct, frozen=True):
     options: StartOptions
     workflow: str
     arguments: bytes
+    signature: bytes = b""
+    """The signature of ``start()`` in the version that has set the schedule; see ``values/signatures.py``."""
 
 
 class StoredSchedule(msgspec.Struct, omit_defaults=True):

@@ -6,15 +6,17 @@ and so has an ordinary one that the head has no room for. ``core/state/results.p
 
 from __future__ import annotations
 
+import time
+
 import msgspec
 
-from quorate.app.core._core import OVERHEAD_BYTES, Changes, find_in_head
+from quorate.app.core._core import KEPT_SECONDS, OVERHEAD_BYTES, Changes, find_in_head
 from quorate.app.core.records.call_id import CallId
 from quorate.app.core.records.head import Head, Result
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Entry
 
-__all__ = ["find_result", "make_room", "result_entry", "spill"]
+__all__ = ["find_result", "make_room", "reserve", "result_entry", "spill"]
 
 
 async def find_result(state: KeyState, call_id: CallId) -> msgspec.Raw | None:
@@ -25,9 +27,20 @@ async def find_result(state: KeyState, call_id: CallId) -> msgspec.Raw | None:
         entry = await state.get("result", _name(call_id))
         if entry is not None and entry.value:
             result = msgspec.msgpack.decode(entry.value, type=Result)
+    if result is not None and result.role == "reservation":
+        call_id.salt, result = msgspec.msgpack.decode(result.value), None
     if result is not None and result.incarnation < head.incarnation and state.queue:
         await state.slot.storage.read(state.queue[-1].wait())  # report an erasure only when it is durable
     return None if result is None else result.replay(call_id, head.incarnation)
+
+
+async def reserve(state: KeyState, call_id: CallId) -> None:
+    """Store the ``salt`` of a running call for its later attempts. The call's result will replace this entry."""
+    await state.load()
+    expires = state.slot.storage.clock.now() + max(call_id.expires - time.monotonic(), 0.0) + KEPT_SECONDS
+    salt = msgspec.Raw(msgspec.msgpack.encode(call_id.salt))
+    reservation = Result(call_id.caller, call_id.number, expires, salt, origin=call_id.origin, role="reservation")
+    await state.slot.storage.read(state.commit(Changes(result_entry(reservation))))
 
 
 def spill(state: KeyState, changes: Changes, result: Result, now: float) -> None:

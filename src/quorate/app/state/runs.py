@@ -11,13 +11,15 @@ from typing import Final, Literal
 import msgspec
 
 from quorate.app.core._core import Changes
+from quorate.app.core.records.call_id import CallOrigin
 from quorate.app.core.records.head import Head, Result, decode_head
 from quorate.app.core.records.runs import RunHead
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Address, Entry
 
 __all__ = [
-    "ENDED_RUNS", "HOLD_SECONDS", "STEP_RESULT", "RunFields", "caller_of", "hold_result", "is_open_run", "record_of",
+    "ENDED_RUNS", "HOLD_SECONDS", "STEP_RESULT", "RunFields", "caller_of", "hold_result", "is_open_run",
+    "postpone_result", "record_of",
 ]  # fmt: skip
 
 ENDED_RUNS: Final[Literal["ended runs"]] = "ended runs"
@@ -44,6 +46,13 @@ class RunFields(msgspec.Struct, gc=False):
     has_replaced: bool = False
     row: bytes = b""
     is_cancel_by_parent: bool = False
+    origin: CallOrigin | None = None
+    restarted: float = 0.0
+
+    @property
+    def may_go_on(self) -> bool:
+        """Whether the run is open, or can be resumed."""
+        return bool(self.incarnation) and (self.ended is None or self.status == "failed" or self.is_cancel_by_parent)
 
 
 _decode_fields: Final = msgspec.msgpack.Decoder(RunFields).decode
@@ -79,6 +88,12 @@ async def hold_result(state: KeyState, name: bytes) -> float | None:
         return None
     if run.is_waiting and not run.has_paused_call:
         return None
+    return await postpone_result(state, name, storage.clock.now() + HOLD_AGAIN_SECONDS)
+
+
+async def postpone_result(state: KeyState, name: bytes, due: float) -> float | None:
+    """Let the entry of a result expire at ``due``. Returns when to sweep it again, or None if it is gone."""
+    storage = state.slot.storage
     incarnation, entry = state.latest.incarnation, await state.get("result", name)
     await state.load()
     if entry is None or entry.value is None:
@@ -88,7 +103,6 @@ async def hold_result(state: KeyState, name: bytes) -> float | None:
     data = entry.value
     if (result := msgspec.msgpack.decode(data, type=Result)).incarnation < incarnation:
         data = msgspec.msgpack.encode(result.without_contents())
-    due = storage.clock.now() + HOLD_AGAIN_SECONDS
     changes = Changes(Entry("result", name, data, due))
     changes.may_use_reserve = True
     await state.submit(changes, merge=True).wait()

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, final, 
 import msgspec
 
 from quorate.app.calling.arrival import wait_for_run
+from quorate.app.calling.origin import origin_of
 from quorate.app.calling.outage_wait import begin_outage_wait, within_timeout
 from quorate.app.calling.reference import Reference
 from quorate.app.common.durations import FOREVER_SECONDS, Duration, to_seconds
@@ -150,12 +151,13 @@ def start_options(
         check_group(group), None if priority is None else check_priority(priority),
         0.0 if after is None else min(seconds_to_wait(after, "after"), FOREVER_SECONDS),
         None if deadline is None else min(seconds_to_wait(deadline, "deadline"), FOREVER_SECONDS),
+        None, origin_of(current.get()),
     )  # fmt: skip
 
 
 def start_message(run: Any, sender: StateView, /, *arguments: Any, **named: Any) -> StoredMessage:
     """Build the message that a component stores when it calls ``self.send(run.start, input, group=...)``."""
-    if not named:
+    if not named and type(current.get()) is not StepContext:
         return new_message(sender, run.start, arguments, named)
     return _message_with_options(run, sender, *arguments, **named)
 
@@ -248,10 +250,11 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         :param deadline: The run is canceled this long after its start.
         :raises InvalidArgument: For an invalid option, or if the run was started with another input.
         """
-        if group is None and priority is None and after is None and deadline is None:
+        context = current.get()
+        if group is None and priority is None and after is None and deadline is None and origin_of(context) is None:
             return self._call("start", input)  # type: ignore[no-any-return]
         options = start_options(group=group, priority=priority, after=after, deadline=deadline)
-        if isinstance(context := current.get(), RunContext):
+        if isinstance(context, RunContext):
             return context.replay.call(self, self.definition.methods["start"], (input,), {}, options)  # type: ignore[arg-type]
         return self._call("start_with", input, options)  # type: ignore[no-any-return]
 
@@ -277,7 +280,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         if type(context := current.get()) is StepContext:
             self._refuse_own_queue(context)
         options = None
-        if not (group is None and priority is None and after is None and deadline is None):
+        if not (group is None and priority is None and after is None and deadline is None) or origin_of(context):
             options = start_options(group=group, priority=priority, after=after, deadline=deadline)
         if isinstance(context, RunContext):
             limit = None if timeout is None else seconds
@@ -316,7 +319,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
 
         * ``signal``: a :class:`Signal` of the workflow's class.
         * ``value``: a value of the signal's type.
-        * ``idempotency_key``: signals with the same key are delivered once within 24 hours.
+        * ``idempotency_key``: a run gets only the first of the signals with one name and key.
 
         Raises InvalidArgument if the workflow lacks the signal or the value has the wrong type. Raises NoSuchRun if the
         run does not exist, RunEnded if it has ended, and Overloaded if the run has 1,000 unread signals with this name.

@@ -242,7 +242,7 @@ def step(
       count toward ``timeout``.
     * ``on_exhausted``: after the last attempt, "fail" raises StepFailed in ``run()``. "stuck" lets the run wait for a
       fix, and gives the step fresh attempts when the run is resumed.
-    * ``keep_late``: a plain ``def`` that returns after its ``timeout`` has succeeded. By default that attempt fails.
+    * ``keep_late``: a plain ``def`` that returns after its ``timeout`` has succeeded, even in its last attempt.
     * ``transaction``: a :class:`Database`. The parameter after ``self`` receives a connection with an open transaction.
       Even if the step is retried, the transaction of at most one attempt commits.
     * ``isolation``: "read committed", "repeatable read" or "serializable". Defaults to the connection pool's level.

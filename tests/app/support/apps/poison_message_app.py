@@ -17,7 +17,7 @@ class Account(q.Component[str]):
         await self.send(Account.at("target").poison, effect, url)
         await self.send(Account.at("target").add)
 
-    @q.call(idempotent=True, retry=q.Retry(attempts=1))
+    @q.call(idempotent=True, retry=q.Retry(attempts=1, keep_order=False))
     async def poison(self, effect: str, url: str) -> None:
         if effect == "exit":
             os._exit(9)

@@ -3,19 +3,37 @@
 from __future__ import annotations
 
 import hashlib
-from typing import Protocol, TypeAlias
+from typing import Literal, Protocol, TypeAlias
 
 import msgspec
 
-__all__ = ["CallId", "IdempotencyKey", "fingerprint"]
+from quorate.app.core.records.slots import Slot
+
+__all__ = ["CallId", "CallOrigin", "IdempotencyKey", "Role", "fingerprint"]
 
 IdempotencyKey: TypeAlias = tuple[str, int, int]
 """The ``caller``, ``number`` and ``lowest`` of a :class:`CallId`, as a call carries them."""
+Role: TypeAlias = Literal["", "signal", "reservation"]
+"""What is special about a stored result: it is that of a signal, or stands for a call that has not succeeded yet."""
 
 
 def fingerprint(*parts: object) -> str:
     """Return 32 hexadecimal digits that identify some texts, bytes and numbers."""
     return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).hexdigest()
+
+
+class CallOrigin(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The step or message whose repetition would make a request again; see ``state/origins.py``.
+
+    The first three fields are the address of the run or of the sender. ``name`` is the key of the step in the journal,
+    or the name of the message in the outbox. Only a step has an ``incarnation``.
+    """
+
+    component: str
+    slot: Slot
+    key: bytes
+    name: str
+    incarnation: str = ""
 
 
 class Comparer(Protocol):
@@ -65,6 +83,16 @@ class CallId(msgspec.Struct, gc=False):
     """The field for which the receiver has refused a repeated call, if it is known."""
     keeps_no_result: bool = False
     """Whether only the remnant of the call is stored, because the receiver's state can answer a repeated call."""
+    origin: CallOrigin | None = None
+    role: Role = ""
+    """These two are stored with the result."""
+    salt: bytes = b""
+    """Sets the ids that this call generates apart from those of an earlier call with its ``idempotency_key=``."""
+
+    @property
+    def is_from_key(self) -> bool:
+        """Whether the outermost call has an ``idempotency_key=``. Any process can then use this id, also much later."""
+        return not (self.number or self.is_for_message)
 
     @property
     def digests(self) -> set[bytes]:
@@ -78,5 +106,6 @@ class CallId(msgspec.Struct, gc=False):
         root, _, path = self.caller.partition("/")
         caller = f"{root}/{fingerprint(path, target, counts[target])}"
         return CallId(
-            caller, self.number, self.lowest, self.expires, b"", None, self.still_open, 0, self.is_for_message
-        )
+            caller, self.number, self.lowest, self.expires, b"", None, self.still_open, 0, self.is_for_message,
+            origin=self.origin,
+        )  # fmt: skip

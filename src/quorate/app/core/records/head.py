@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.app.core.records.call_id import CallId
+from quorate.app.core.records.call_id import CallId, CallOrigin, Role
 from quorate.errors import CallFailed, InvalidArgument
 
 __all__ = ["EMPTY", "Head", "Result", "decode_head"]
@@ -32,10 +32,15 @@ class Result(msgspec.Struct, array_like=True, frozen=True, gc=False):
     request_digest: bytes = b""
     incarnation: int = 0
     shape: bytes = b""
+    origin: CallOrigin | None = None
+    role: Role = ""
 
     def without_contents(self) -> Result:
         """Return the remnant that keeps the call from running again, and nothing else."""
-        return Result(self.caller, self.number, self.expires, msgspec.Raw(b"\xc0"), self.lowest, incarnation=ERASED)
+        if self.role == "reservation":  # its value is only a random salt
+            return msgspec.structs.replace(self, incarnation=ERASED)
+        nothing = msgspec.Raw(b"\xc0")
+        return Result(self.caller, self.number, self.expires, nothing, self.lowest, b"", b"", ERASED, b"", self.origin)
 
     def replay(self, call_id: CallId, incarnation: int = 0) -> msgspec.Raw:
         """Return the value for a repeated call.
@@ -94,7 +99,9 @@ class Head(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
     indexed: tuple[bytes, ...] = ()
     """The names of the key's index rows."""
     journal: tuple[msgspec.Raw, ...] = ()
-    """The first entries of a run's journal; see ``workflows/journal/short_journal.py``."""
+    """The first entries of a run's journal; see ``state/short_journal.py``."""
+    holding: int = 0
+    """The number of messages that are set aside, and that the later messages of their pairs wait for."""
 
     def generation(self, map: str) -> int:
         """Return the number under which a map's current items are stored. Clearing the map increases it."""

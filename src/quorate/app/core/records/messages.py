@@ -39,11 +39,13 @@ class StoredMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Whether an operator has retried it although later messages had been handled."""
     signature: bytes = b""
     """The method's signature in the version that sent the message. Another version may deliver it."""
+    holds_pair: bool = False
+    """Whether it is set aside under its own number, and the later messages of its pair wait for it."""
 
     def encode(self) -> bytes:
-        """Return the stored form. The last two fields are left out if they are not set."""
-        is_extended = self.is_overtaken or self.signature
-        return _encode(self if is_extended else msgspec.structs.astuple(self)[:-2])
+        """Return the stored form. The last three fields are left out if they are not set."""
+        is_extended = self.is_overtaken or self.signature or self.holds_pair
+        return _encode(self if is_extended else msgspec.structs.astuple(self)[:-3])
 
 
 class Receipt(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -10,6 +10,8 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
+from quorate.app.core.records.call_id import CallOrigin
+
 __all__ = [
     "BACKLOG", "BLOCKED", "END", "ERASURE", "INPUT", "JOURNAL", "NEXT_OWNER", "SCHEMA", "TIMER", "VERSION",
     "AttemptFailure", "AttemptToken", "Error", "FirstAttempt", "Holder", "JournalEntry", "Kind", "PatchAnchor",
@@ -306,6 +308,10 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True, gc=False
     """The row of ``enqueue`` or of an outbox that started the run; see delivery/row_starts.py."""
     is_cancel_by_parent: bool = False
     """Whether only the parent's ``execute()`` has set ``cancel``. If so, the parent's ``resume()`` withdraws it."""
+    origin: CallOrigin | None = None
+    """The step that has started the run. The run is not erased while that step may start it again."""
+    restarted: float = 0.0
+    """When ``restart()`` last began the run again."""
 
 
 def is_for_next_owner(name: bytes, due: float | None) -> bool:

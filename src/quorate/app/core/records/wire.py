@@ -16,7 +16,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from quorate.app.core.records.call_id import IdempotencyKey
+from quorate.app.core.records.call_id import CallOrigin, IdempotencyKey
 from quorate.app.core.records.slots import Slot
 
 __all__ = [
@@ -107,7 +107,8 @@ class Extra(msgspec.Struct, array_like=True, gc=False):
     sender: tuple[str, Slot, bytes] | None = None
     """The component, slot and key that have sent the message."""
     shape: bytes = b""
-    """See :class:`CallId`."""
+    origin: CallOrigin | None = None
+    """See :class:`CallId` for these two."""
 
 
 class Call(msgspec.Struct, array_like=True, gc=False, tag=2):

@@ -1,4 +1,4 @@
-# Encodes the journal entries that are stored in a key's head, its main row. workflows/journal/short_journal.py
+# Encodes the journal entries that are stored in a key's head, its main row. state/short_journal.py
 # describes the forms and decodes them.
 
 cdef Py_ssize_t ENTRY_FIELDS = len(JournalEntry.__struct_fields__)

@@ -70,6 +70,11 @@ cdef class Changes:
         self.entries["message", name] = Entry("message", name, None)
         self.delivered += 1
 
+    def restore_message(self, bytes name not None, bytes data not None):
+        """Put a message back into the outbox under its former name, and so before the later ones of its pair."""
+        self.entries["message", name] = Entry("message", name, data, 0.0)
+        self.delivered -= 1
+
     @property
     def is_deletion(self):
         """Whether the changes remove data and add nothing but the records of that, or lead to a removal."""
@@ -119,7 +124,7 @@ cdef class Changes:
             result if result.incarnation == self.incarnation else result.without_contents()
             for result in self.fields.get("results", head.results)
         ])
-        return REPLACE(head, generations=None, incarnation=self.incarnation, is_erasing=True, has_bundle=True)
+        return REPLACE(head, generations=None, incarnation=self.incarnation, is_erasing=True, has_bundle=True, holding=0)
 
     cdef apply_messages(self, object address, Head head):
         # A key starts counting at the time in microseconds. Receivers may remember the numbers of an earlier key

@@ -2,6 +2,7 @@
 
 cdef enum:
     FORMAT_2_FIELDS = 9
+    FIELDS_BEFORE_HOLDING = 15
     FULL_BATCH = 16  # an idle key hands so many merged changes to the store early, so that it writes while calls run
     CACHED_MAX = 512  # a key remembers this many of the messages, and of the receipts, that it has written,
     CACHED_BYTES_MAX = 1024  # each up to this size
@@ -17,10 +18,12 @@ class TooLarge(LimitExceeded):
 @cython.nonecheck(True)
 cpdef bytes encode_head(Head head):
     """Return the bytes of a head; empty if nothing has to be stored. See ``core/records/head.py``."""
-    if head.journal:
+    if head.holding:
         return b"\x04" + ENCODE(head)
+    if head.journal:
+        return b"\x04" + ENCODE(msgspec.structs.astuple(head)[:FIELDS_BEFORE_HOLDING])
     if head.incarnation or head.series or head.written_by or head.indexed:
-        return b"\x03" + ENCODE(head)
+        return b"\x03" + ENCODE(msgspec.structs.astuple(head)[:FIELDS_BEFORE_HOLDING])
     if head.sent or head.generations or head.spilled_until:
         return b"\x02" + ENCODE(msgspec.structs.astuple(head)[:FORMAT_2_FIELDS])
     if head.has_sweep or head.has_bundle:

@@ -78,7 +78,7 @@ cdef object keep_result(BaseStateView state, Changes changes, CallId call_id, ob
     caller, number = call_id.caller, call_id.number
     result = Result(
         caller, number, expires, value, call_id.lowest, call_id.digest, call_id.request_digest,
-        changes.incarnation or head.incarnation, call_id.shape,
+        changes.incarnation or head.incarnation, call_id.shape, call_id.origin, call_id.role,
     )
     if not number:
         return state._keep_apart(changes, result)

@@ -35,7 +35,8 @@ cdef class BaseInvocation(Context):
 
     * WAITING: for its key and its worker; see ``turns.pxi``. Only here can it be refused for lack of time.
     * LOADING: an idempotent call needs the head of its key.
-    * LOOKING_UP: a repeated call finds its first result.
+    * LOOKING_UP: a repeated call finds its first result. If the caller has chosen the key, and so may be another user,
+      that result has to pass the middleware, which counts as RUNNING.
     * RUNNING: the user's code. The writes of an idempotent call are collected.
     * RECORDING: the result joins those writes, and their commit is queued.
     * CLEANING_UP: a message takes back the note of its trial.
@@ -72,7 +73,8 @@ cdef class BaseInvocation(Context):
     cdef BaseEndpoint endpoint  # set if ``send`` leads to its connection
 
     cdef Stage stage
-    cdef BaseActivation activation  # from its start to its end
+    cdef readonly BaseActivation activation  # from its start to its end
+    cdef public object kept  # the encoded result for a repeated call, if it is not the answer; False to keep none
     cdef Changes changes  # of the open transaction
     cdef object result, error
     cdef bint sees_pending, was_interrupted, had_written
@@ -80,7 +82,7 @@ cdef class BaseInvocation(Context):
     cdef double resumed_at  # when its task last resumed it
     cdef double resumed_seconds, claimed_seconds  # how long it has run in such steps, and how long it was expected to
 
-    _arguments = _start_method = _run_middleware = _answer_error = abstract
+    _arguments = _start_method = _run_middleware = _repeat = _answer_error = abstract
 
     def __init__(self, str kind, name, limit, double start_by=INFINITY):
         self.kind, self.name, self.limit, self.start_by, self.chain = kind, name, limit, start_by, ()
@@ -112,7 +114,7 @@ cdef class BaseInvocation(Context):
             self.id = CallId(
                 caller, number, lowest, expires + max(<double>extra.retention - self.timeout, 0.0), extra.digest, None,
                 extra.still_open, call.lowest_of_key, extra.is_for_message, extra.request_digest, extra.shape,
-                call.arguments, method,
+                call.arguments, method, "", False, extra.origin,
             )
         self.call_id = self.id
 
@@ -141,6 +143,8 @@ cdef class BaseInvocation(Context):
         if self.stage == LOOKING_UP and value is None:
             self.stage, self.changes = RUNNING, BaseStateView.begin(state, self)
             return self.wait(self._run_method(activation.component, state))
+        if self.stage == LOOKING_UP and self.checks_repetitions():
+            return self.repeat(value)
         if self.stage == RUNNING and self.changes is not None:
             data = self._encode(value)
             self.stage, self.result = RECORDING, RAW(data)
@@ -160,6 +164,8 @@ cdef class BaseInvocation(Context):
     cdef object recover(self, object error):
         if self.stage > CLEANING_UP or get_value(CURRENT) is not self:  # or the garbage collector closes its task
             raise error
+        if self.stage == LOOKING_UP and isinstance(error, (InvalidArgument, CallFailed)) and self.checks_repetitions():
+            return self.repeat(error)  # it reveals something about the first call too
         if self.stage in (LOADING, LOOKING_UP, RECORDING) and isinstance(error, QuorateError):
             error = Refused(error)
         self.error = error
@@ -167,6 +173,13 @@ cdef class BaseInvocation(Context):
             self.changes = None
             self.activation.state.abort()
         return self.leave() if self.stage == CLEANING_UP else self.clean_up()
+
+    cdef bint checks_repetitions(self) except -1:
+        return self.info is not None and self.id is not None and self.id.is_from_key
+
+    cdef object repeat(self, object earlier):
+        self.stage, self.call_id = RUNNING, None  # the calls that middleware makes are new ones
+        return self.wait(self._repeat(earlier))
 
     cdef take_key(self):
         cdef BaseActivation activation = self.activation
@@ -299,8 +312,10 @@ cdef class BaseInvocation(Context):
     cdef object _record(self, BaseStateView state, Changes changes, result):
         """Add to the changes what a later attempt needs to find. May wait."""
         # A call without any effect can simply run again, unless a repeated outer call relies on its answer.
-        if self.id is not None and (changes or self.has_called or not self.id.number or "/" in self.id.caller):
-            return keep_result(state, changes, self.id, self.result)
+        if self.id is None or self.kept is False:
+            return None
+        if changes or self.has_called or not self.id.number or "/" in self.id.caller:
+            return keep_result(state, changes, self.id, self.result if self.kept is None else self.kept)
 
     cdef object _clean_up(self, state, bint has_failed):
         """Do what is left before the key is free. May wait."""

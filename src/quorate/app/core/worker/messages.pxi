@@ -32,6 +32,9 @@ cdef class BaseIncomingMessage(BaseInvocation):
         self.start_by = arrived_at + max(seconds - <double>self.limit - <double>ANSWER_SECONDS, seconds / 10)
         cdef bytes name = self.extra.message
         self._pair, self._sequence = name[:PAIR_SIZE], sequence_of(name)
+        if self.extra.sender is not None:
+            component, slot, key = <tuple?>self.extra.sender
+            self.id.origin = CallOrigin(component, slot, key, name.decode())
         self._is_skipped = self.extra.skip and not (method.retry and method.retry.attempts is None)
         self._last, self._poison = NO_RECEIPT, poison
 

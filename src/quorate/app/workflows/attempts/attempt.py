@@ -49,7 +49,7 @@ from quorate.app.workflows.machine.events import AttemptResult
 from quorate.app.workflows.machine.steps import CANCELED, decide_setback
 from quorate.app.workflows.replay.program import STORED_BYTES_MAX, Program
 from quorate.app.workflows.replay.replay import Fault, describe_different_arguments, is_workflow
-from quorate.errors import CallFailed, Canceled, InvalidArgument, QuorateError, Unreachable
+from quorate.errors import CallFailed, InvalidArgument, QuorateError, RunCanceled, Unreachable
 
 __all__ = ["Attempt", "Site", "current_attempt"]
 
@@ -59,6 +59,7 @@ BUSY_KEY_WAIT_SECONDS: Final = HOLD_SECONDS / 2
 This is shorter than ``HOLD_SECONDS``, the time for which the receiver keeps a call's result. So if a call is sent
 twice, the second copy still finds the result of the first, even after waiting this long.
 """
+_split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _ENCODED_NONE: Final = msgspec.msgpack.encode(None)
 _UNSTORABLE_ERRORS: Final = (CallFailed, *ENCODING_ERRORS)
 
@@ -223,10 +224,10 @@ class Attempt(AttemptResult):
     def interruption(self) -> BaseException | None:
         """The error that will replace whatever the step's code returns or raises, or None."""
         if self._is_abandoned:
-            return Canceled("the run was canceled")
+            return RunCanceled("the run was canceled")
         if self.is_stopped:
             return asyncio.CancelledError()
-        is_late = self._has_timed_out and not self.step.policy.keeps_late
+        is_late = self._has_timed_out and not self._keeps_late()
         return TimeoutError(self._describe_timeout()) if is_late else None
 
     async def is_last_failure(self, error: BaseException) -> bool:
@@ -677,16 +678,24 @@ class Attempt(AttemptResult):
         site, step, self._has_timed_out = self._site, self.step, True
         reason = f"it ran past its limit of {step.policy.timeout:g} s at {step.line}{self._advise_keep_late()}"
         definition, shown = site.program.cls.__quorate__, f"{site.program.name} {self.instance.id!r}"
-        event = "late" if step.policy.keeps_late else "interrupted"
+        event = "late" if self._keeps_late() else "interrupted"
         site.engine.environment.problems.count(event, definition, shown, step.name, reason)
-        self.task.cancel(KEEP_LATE if step.policy.keeps_late else None)
+        self.task.cancel(KEEP_LATE if self._keeps_late() else None)
+
+    def _keeps_late(self) -> bool:
+        """Return whether an outcome counts that comes after the timeout. It does if the work would be done again."""
+        policy, retry = self.step.policy, self.step.policy.retry
+        has_attempts = retry.attempts is None or self.entry.attempts + 1 < retry.attempts
+        is_repeated = self.step.is_compensation or policy.on_exhausted == "stuck"
+        return policy.may_end_late and (
+            policy.keep_late or is_repeated or (has_attempts and retry.covers(TimeoutError()))
+        )
 
     def _describe_timeout(self) -> str:
         return f"it took longer than {self.step.policy.timeout:g} s{self._advise_keep_late()}"
 
     def _advise_keep_late(self) -> str:
-        policy = self.step.policy
-        is_discarded = policy.is_plain and not policy.keeps_late and policy.transaction is None
+        is_discarded = self.step.policy.may_end_late and not self._keeps_late()
         return "; to keep the result of a plain function that returns late, set keep_late=True" if is_discarded else ""
 
     def encode_result(self, result: Any) -> bytes:
@@ -712,6 +721,9 @@ class Attempt(AttemptResult):
         try:
             stored = self._site.stored
             arguments, probe = await add_earlier_outcome(stored.state, stored.record, step), self._site.engine.probe
+            if step.method.name == "follow" and step.reference.definition.is_workflow:
+                signature = step.reference.definition.methods["start"].signature
+                arguments = msgspec.msgpack.encode((*_split(arguments), signature))
             if probe is None:
                 answer = await self._send(arguments)
             else:

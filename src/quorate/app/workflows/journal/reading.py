@@ -9,8 +9,8 @@ import msgspec
 
 from quorate.app.core.records.head import Head
 from quorate.app.core.records.runs import JOURNAL, VERSION, JournalEntry, RunRecord
+from quorate.app.state import short_journal
 from quorate.app.state.store import Entry, Kind
-from quorate.app.workflows.journal import short_journal
 from quorate.app.workflows.journal.records import CHILD
 
 __all__ = ["LARGE_BYTES", "JournalReader", "ReadingBudget", "has_journal_rows"]

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from quorate.app.core.records.call_id import fingerprint
+from quorate.app.core.records.call_id import CallOrigin, fingerprint
 from quorate.app.core.records.runs import Error, JournalEntry, RunRecord, Stage, Status
 from quorate.app.values.exceptions import Exceptions, members_of
 from quorate.errors import CallFailed, Canceled, InvalidArgument, RunCanceled, StepFailed, WaitTimeout
@@ -193,6 +193,8 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     since: float | None = None
     """For a start that was first written to an outbox and sent later: the time of that write, in seconds since 1970.
     ``after`` and ``deadline`` count from this time, and so does the position of a task in its queue."""
+    origin: CallOrigin | None = None
+    """The step that makes this start."""
 
     def counted_from(self, now: float) -> RelayedOptions:
         """Return these options with ``after`` and ``deadline`` reduced by the time between ``since`` and ``now``.
@@ -203,7 +205,8 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
         elapsed = 0.0 if self.since is None else max(now - self.since, 0.0)
         deadline = None if self.deadline is None else max(self.deadline - elapsed, 0.0)
         due = None if self.since is None or elapsed < self.after else min(self.since + self.after, now)
-        return RelayedOptions(self.group, self.priority, max(self.after - elapsed, 0.0), deadline, due, self.since)
+        after = max(self.after - elapsed, 0.0)
+        return RelayedOptions(self.group, self.priority, after, deadline, due, self.origin, self.since)
 
     def with_parent_defaults(self, group: str, priority: int) -> StartOptions:
         """Return these options with the parent's group and priority as the defaults."""

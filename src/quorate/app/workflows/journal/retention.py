@@ -16,7 +16,7 @@ from typing import Final, Protocol, final
 
 from quorate.app.cleanup.erasure import erase_result
 from quorate.app.core._core import Batch, Changes
-from quorate.app.core.records.call_id import CallId
+from quorate.app.core.records.call_id import CallId, CallOrigin
 from quorate.app.core.records.head import Head, Result
 from quorate.app.core.records.rows import BUNDLE
 from quorate.app.core.records.runs import erasure_name, is_erasure
@@ -26,8 +26,10 @@ from quorate.app.delivery.work import Done, QueueId, Verdict, WorkItem, WorkKind
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.key import PAGE_ENTRIES, KeyState
+from quorate.app.state.origins import may_repeat, next_look
 from quorate.app.state.runs import ENDED_RUNS, RunFields, record_of
 from quorate.app.state.store import Address, Due, Entry
+from quorate.app.transport.waiting import gather_all
 from quorate.errors import Moved, QuorateError
 
 __all__ = ["Retention", "may_have_rows", "retentions_of"]
@@ -138,6 +140,19 @@ class Retention(WorkKind):
                 )
         return {row for key, row in rows.items() if key not in remaining}
 
+    async def find_done_origins(self, states: list[KeyState]) -> set[CallOrigin]:
+        """Return the steps that have started these runs, and cannot start them again; see ``state/origins.py``."""
+        origins = list({origin: None for state in states if (origin := record_of(state.latest).origin) is not None})
+        answers = await gather_all([may_repeat(self._host.storage, origin) for origin in origins]) if origins else ()
+        return {origin for origin, is_open in zip(origins, answers, strict=True) if not is_open}
+
+    def _postpone(self, state: KeyState, ended: float, name: bytes) -> Batch:
+        """Replace the reminder ``name`` with a later one, because a step may start this run again."""
+        due = next_look(ended, self._clock.now())
+        changes = Changes(Entry("reminder", name, None), Entry("reminder", erasure_name(due), b"", due))
+        changes.may_use_reserve = True
+        return state.submit(changes)
+
     async def _erase_all(
         self, owned: OwnedSlot, rows: list[Due], options: RetentionOptions, spared: list[Due]
     ) -> list[QuorateError]:
@@ -156,9 +171,10 @@ class Retention(WorkKind):
             note_outcome = errors.append
             try:
                 gone_rows = await self.find_deleted_source_rows(owned.definition.name, states)
+                done_origins = await self.find_done_origins(states)
             except QuorateError as error:
                 errors.append(error)
-                gone_rows = set()
+                gone_rows, done_origins = set(), set()
             for state, row in zip(states, rows, strict=True):
                 try:
                     if not state.is_loaded:
@@ -166,6 +182,8 @@ class Retention(WorkKind):
                     record = record_of(state.latest)
                     if record.row and record.row not in gone_rows:
                         spared.append(row)
+                    elif record.origin is not None and record.origin not in done_origins and record.ended is not None:
+                        self._postpone(state, record.ended, row.name).callbacks.append(note_outcome)
                     elif row.key in owned.activations or may_have_rows(state.latest, record):
                         slow_erasures.append(
                             functools.partial(self._erase_with_rows, owned, state, row.name, record.row)

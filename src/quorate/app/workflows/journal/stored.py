@@ -12,9 +12,9 @@ from quorate.app.core._core import BaseStoredRun, Batch, Changes, new_message_id
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.runs import END, INPUT, JOURNAL, VERSION, JournalEntry, RunRecord
 from quorate.app.model.clock import Clock
+from quorate.app.state import short_journal
 from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
-from quorate.app.workflows.journal import short_journal
 from quorate.app.workflows.journal.backlog import rows_of
 from quorate.app.workflows.journal.commit import PARENTS, SIGNALS, ReadRows, RunCommit, WantedRows
 from quorate.app.workflows.journal.earlier import find_outcomes

@@ -444,7 +444,7 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
         waits=(), reason="", line="", traceback="", patch_marks={}, generation=0, repairs=(), left_limit_at=None,
         has_ignored_cancel=record.has_ignored_cancel or record.cancel == "raised",
         is_cancel_by_parent=record.is_cancel_by_parent and record.cancel == "requested",
-        waits_for_clean_up=True, format=FORMAT,
+        waits_for_clean_up=True, format=FORMAT, restarted=run.now,
         holder=run.surroundings.new_holder(),
     )  # fmt: skip
     commit.clears_journal = True

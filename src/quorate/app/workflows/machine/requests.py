@@ -207,6 +207,7 @@ def _start(run: RunState, event: Start) -> None:
         creator=None if event.parent is None else identify_start(event.parent),
         enqueued=event.options.enqueued if isinstance(event.options, RelayedOptions) else None,
         row=event.options.row if isinstance(event.options, RelayedOptions) else b"",
+        origin=None if event.options is None else event.options.origin,
     )  # fmt: skip
     input = JournalEntry("input", INPUT, now, value=event.input)
     run.phase, run.is_past_deadline = "starting", False

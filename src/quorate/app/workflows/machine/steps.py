@@ -198,7 +198,7 @@ class OpenSteps:
 
 def time_limit_of(step: Step | None) -> float:
     """Return the seconds after which an attempt at a step can have no outcome but a timeout."""
-    return math.inf if step is None or step.kind != "step" or step.policy.keeps_late else float(step.policy.timeout)
+    return math.inf if step is None or step.kind != "step" or step.policy.may_end_late else float(step.policy.timeout)
 
 
 # What follows an attempt that has not returned: ``until`` is set for a retry, and ``error`` for the step's failure.

@@ -270,7 +270,9 @@ class Runs(Component[str]):
     @call(idempotent=True)
     async def signal(self, signal: _SignalName, value: msgspec.Raw) -> None:
         """Store a signal."""
-        program = self.__quorate_program__
+        program, context = self.__quorate_program__, current.get()
+        if context is not None and context.call_id is not None and context.call_id.is_from_key:
+            context.call_id.role = "signal" if "/" not in context.call_id.caller else ""
         data = program.extensions.checks.mark_encoded(bytes(value), program.signals.get(signal.name))
         await self._request(events.SignalRequest(signal.name, data, _is_message()))
 
@@ -400,10 +402,10 @@ class Runs(Component[str]):
         return "undecided" if record is not None and holder is not None and record.holder == holder else "unwanted"
 
     @call(idempotent=True)
-    async def follow(self, parent: Parent, arguments: bytes) -> bool | None:
+    async def follow(self, parent: Parent, arguments: bytes, signature: bytes = b"") -> bool | None:
         """Subscribe a parent to the run's outcome. If ``arguments`` holds an encoded input, start the run first.
 
-        Returns one of three values:
+        ``signature`` is that of ``start`` in the version that has encoded the input. Returns one of three values:
 
         * True: this call created the run, or had no ``arguments``.
         * None: the run already existed, so it was not started. The parent is subscribed.
@@ -412,7 +414,7 @@ class Runs(Component[str]):
         stored = (await self._load()).stored
         if arguments:
             with _forward_refusals():
-                input = self.__quorate__.methods["start"].decode_arguments(arguments)[0]
+                input = self.__quorate__.methods["start"].receive_arguments(arguments, signature)[0]
             if await self._start(input, parent.options, parent):
                 return True
             if has_many_parents(stored.record):
@@ -619,6 +621,11 @@ class Runs(Component[str]):
         await self._require_record()
         with _forward_refusals():
             return await family.preview_repair(self._driver, self.engine, from_step)
+
+    @call(idempotent=True)
+    async def resume_for_operator(self, from_step: int | None, deadline: float | None) -> None:
+        """Resume a run without asking middleware, which would not know the user."""
+        await self._resume(from_step, deadline)
 
     async def _resume(self, from_step: int | None, deadline: float | None = None) -> None:
         """Resume the run.

@@ -241,12 +241,9 @@ class RunControl:
         self, workflow: str, id: str, *, from_step: int | None = None, deadline: float | None = None
     ) -> None:
         """Continue a stuck or failed run; see :meth:`WorkflowHandle.resume`. The run may get stuck or fail again."""
-        run = self._reference(workflow, id)
         if deadline is not None:
-            seconds = to_seconds(deadline, "deadline", may_be_infinite=True)
-            await run.resume_with(from_step, min(seconds, FOREVER_SECONDS))
-        else:
-            await (run.resume() if from_step is None else run.repair(from_step))
+            deadline = min(to_seconds(deadline, "deadline", may_be_infinite=True), FOREVER_SECONDS)
+        await self._reference(workflow, id).resume_for_operator(from_step, deadline)
 
     async def end(self, workflow: str, id: str) -> None:
         """End a run as "canceled", without running any of its code or compensations."""

@@ -34,7 +34,7 @@ from quorate.app.values.forwarding import with_forwarded_flags
 from quorate.app.values.hidden import conceal_error, needs_concealing
 from quorate.app.values.shapes import Shapes
 from quorate.app.values.tuples import ignoring_removed_fields
-from quorate.errors import InvalidArgument
+from quorate.errors import ConfigError, InvalidArgument
 from quorate.values import models
 from quorate.values.annotations import Field, name_of
 from quorate.values.fidelity import SCALARS
@@ -92,9 +92,9 @@ class StepPolicy(NamedTuple):
     keep_late: bool = False
 
     @property
-    def keeps_late(self) -> bool:
-        """Whether ``keep_late`` is set and applies. A queue may set it for tasks of all kinds."""
-        return self.keep_late and self.is_plain
+    def may_end_late(self) -> bool:
+        """Whether the step's code can succeed after its timeout. A transaction is rolled back at that time."""
+        return self.is_plain and self.transaction is None
 
 
 class QueuedStep(NamedTuple):
@@ -143,6 +143,7 @@ class Program:
         self.min_retention: float | None = None
         """How long a completed or canceled run is kept if the store needs room. None disables early erasure."""
         members = members_of(cls, FunctionType)
+        _check_overrides(cls, members)
         self._policies: dict[StepPolicy, str] = {
             getattr(member, POLICY): attribute for attribute, member in members.items() if hasattr(member, POLICY)
         }
@@ -219,21 +220,9 @@ class Program:
         return [self.start_types, *(self.method(policy)._types for policy in self._policies if not self.task)]
 
     def check_types(self) -> None:
-        """Raise ConfigError, or warn, if the input, or a step's arguments or result, cannot be encoded.
-
-        Also warn of each method that overrides a step but lacks ``@step``.
-        """
+        """Raise ConfigError, or warn, if the input, or a step's arguments or result, cannot be encoded."""
         for types in self.function_types():
             types.check()
-        if self.task:
-            return
-        for name, member in self._members.items():
-            base = next((base for base in self.cls.__mro__ if hasattr(vars(base).get(name), POLICY)), None)
-            if base is not None and not hasattr(member, POLICY):
-                self.cls.__quorate__.warn_once(
-                    f"{name}() overrides a step of {base.__name__} without @q.step, so its code runs again in each "
-                    f"replay: add @q.step, unless it only wraps super().{name}() and has no effects of its own"
-                )
 
     def functions(self) -> Iterator[tuple[str, Callable[..., Any]]]:
         """Yield the workflow's functions that are not part of Quorate, each with the name to show in log messages."""
@@ -414,6 +403,17 @@ def _has_only_given_scalars(input: Any, input_type: Any) -> bool:
         return False
     values = msgspec.structs.astuple(input)
     return SCALARS.issuperset(map(type, values)) and not any(map(values.__contains__, input.__struct_defaults__))
+
+
+def _check_overrides(cls: type, members: Mapping[str, FunctionType]) -> None:
+    """Raise ConfigError if an ordinary method overrides a step. Its effects would be repeated in each replay."""
+    for name, member in members.items():
+        base = next((base for base in cls.__mro__ if hasattr(vars(base).get(name), POLICY)), None)
+        if base is not None and not hasattr(member, POLICY):
+            raise ConfigError(
+                f"{cls.__name__}.{name}() overrides a step of {base.__name__}, but would run again in each replay: "
+                "add @q.step"
+            )
 
 
 def _patches_of(function: Any) -> Iterator[str]:

@@ -20,6 +20,7 @@ import msgspec
 
 from quorate.app.core._core import digest_of_scalars
 from quorate.app.core.records.runs import END, INPUT, JournalEntry, RunRecord
+from quorate.app.state.runs import RunFields
 
 __all__ = ["unpack"]
 
@@ -27,7 +28,7 @@ _decode: Final = msgspec.msgpack.Decoder(list[Any]).decode
 _decode_pair: Final = msgspec.msgpack.Decoder(tuple[str, JournalEntry]).decode
 
 
-def unpack(items: Sequence[msgspec.Raw], record: RunRecord) -> dict[str, JournalEntry]:
+def unpack(items: Sequence[msgspec.Raw], record: RunRecord | RunFields) -> dict[str, JournalEntry]:
     """Decode the entries in ``Head.journal``, and return them by name."""
     entries, file = {}, ""
     for item in items:
