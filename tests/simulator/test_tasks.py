@@ -62,8 +62,7 @@ BUGS = {
         story([BOOK], LOST_ANSWER, Event(0, "end", run="A/r1", cue="sql commit")),
     ),
     "a step starts a task under a random id": (
-        Edit("quorate.app.tasks.task", "return fingerprint(compute_step_id(*context.step), name, digest, number)",
-             "return new_message_id()"),
+        Edit("quorate.app.tasks.ids", "return fingerprint(scope, task, digest, number)", "return new_message_id()"),
         "a retry starts no task twice",
         story([Node("step", starts=1, plan=("fail",), attempts=2)]),
     ),

@@ -20,6 +20,7 @@ from quorate._process.forks import after_fork
 from quorate.app.calling.arrival import WAIT_FOR_RUN_METHOD, wait_for_run
 from quorate.app.calling.home_loop import HomeLoop
 from quorate.app.calling.observed import ObservedCalls
+from quorate.app.calling.origin import origin_of
 from quorate.app.calling.outage_wait import OutageWait, begin_outage_wait
 from quorate.app.calling.pacing import START_OF_EXECUTE, Pacer
 from quorate.app.calling.reference import Calls, Reference, add_reference, reference_class
@@ -191,6 +192,7 @@ class Caller(BaseCaller):
             digest = method.digests.digest(outgoing.arguments, outgoing.named)
             call.extra = Extra(headers, call_id.expires - time.monotonic(), digest)
             call.extra.still_open, call.extra.is_for_message = call_id.still_open, call_id.is_for_message
+            call.extra.origin = call_id.origin
             call.extra.shape = method.digests.shape(
                 outgoing.arguments, outgoing.named, reference.idempotency_key is None
             )
@@ -649,7 +651,8 @@ def _call_id(context: Context | None, reference: Reference, method: Method) -> C
     if outer is not None and reference.idempotency_key is None:
         return outer.nested(target)
     key = str(reference.idempotency_key).encode(errors="surrogatepass")
-    return CallId(fingerprint(target, key), 0, 0, time.monotonic() + method.retention)
+    origin = origin_of(context) if outer is None else outer.origin
+    return CallId(fingerprint(target, key), 0, 0, time.monotonic() + method.retention, origin=origin)
 
 
 def _no_value(reference: Reference, method: Method) -> RequestTimeout:

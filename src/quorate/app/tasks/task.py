@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import itertools
 import re
 import types
 from collections.abc import AsyncIterable, Callable, Coroutine, Iterable, Sequence
@@ -23,15 +22,13 @@ from typing import (
 
 import msgspec
 
-from quorate._process.forks import after_fork
 from quorate.app.calling.detached import DetachedCaller
 from quorate.app.common.durations import CALL_TIMEOUT, Duration, to_seconds
 from quorate.app.common.variables import DirectCall, direct_call
-from quorate.app.core._core import Step, StepContext, new_message, new_message_id
-from quorate.app.core.records.call_id import fingerprint
+from quorate.app.core._core import new_message, new_message_id
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.limits.limit import Limit
-from quorate.app.model.context import Context, current
+from quorate.app.model.context import current
 from quorate.app.model.function_types import FunctionTypes
 from quorate.app.model.functions import resolve
 from quorate.app.model.introspection import read_signature
@@ -39,6 +36,7 @@ from quorate.app.model.methods import Method, call, without_parameters
 from quorate.app.model.resources import RESOURCE
 from quorate.app.model.retry import Retry
 from quorate.app.tasks.children.pool import GRACE_SECONDS, run_in_process
+from quorate.app.tasks.ids import depends_on_input, new_id
 from quorate.app.tasks.intake.enqueuing import Enqueuer, Enqueuing, Recorder
 from quorate.app.tasks.queue import TaskQueue
 from quorate.app.tasks.variadic import VariadicParameters, is_variadic
@@ -49,7 +47,7 @@ from quorate.app.values.notes import note_types
 from quorate.app.values.shapes import has_default
 from quorate.app.workflows.handle import WorkflowHandle, start_message, start_options
 from quorate.app.workflows.journal import old_rules
-from quorate.app.workflows.journal.records import WorkflowStatus, compute_step_id
+from quorate.app.workflows.journal.records import StartOptions, WorkflowStatus
 from quorate.app.workflows.replay.program import POLICY, QueuedStep
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.app.workflows.workflow import Workflow, check_run_id
@@ -66,15 +64,11 @@ __all__ = [
 
 
 _NO_WORKER_ADVICE: Final = "To store a task while no worker runs, use enqueue(), or send it through app.database()"
-_NO_OPTIONS: Final = start_options()
+_NO_OPTIONS: Final = StartOptions()
 _DETACHED_CALLER: Final = DetachedCaller()
 _STEP_SIGNATURE: Final = inspect.signature(lambda self: None)
 _TRANSACTION_SIGNATURE: Final = inspect.signature(lambda self, connection: None)
 _CELERY_METHODS: Final = {"delay": "enqueue(...)", "apply_async": "at(after=..., priority=...).enqueue(...)"}
-
-_inherited_contexts: Final[list[Context | None]] = []
-"""In a fork, the context of the code that has forked."""
-after_fork(lambda: _inherited_contexts.append(current.get()))
 
 
 class Task[**P, R]:
@@ -305,13 +299,13 @@ class Task[**P, R]:
         self, prepare: Callable[..., tuple[str, Any]], options: dict[str, Any] | None = None,
         timeout: Duration = CALL_TIMEOUT,
     ) -> Enqueuing:  # fmt: skip
-        checked = start_options(**options) if options else _NO_OPTIONS
+        checked = start_options(**options or {}) if options or current.get() else _NO_OPTIONS
         return Enqueuing(self._enqueuer, self.workflow.__quorate__, checked, timeout, prepare)
 
     def _prepare_new_run(self, /, *arguments: Any, **named: Any) -> tuple[str, Any]:
         """Return a new id, and the input for these arguments."""
         input = self.input(*arguments, **named)
-        return _new_id(current.get(), self, input), input
+        return new_id(current.get(), self.method.component, self._codec, input), input
 
     def _create_start_message(self, sender: Any, /, *arguments: Any, **named: Any) -> StoredMessage:
         return self.at()._create_start_message(sender, *arguments, **named)
@@ -402,14 +396,14 @@ class TaskHandle[**P, R]:
         self._enqueued_digest: bytes | None = None
         if id is not None:
             self._run = self._handle_of(id)
-        # Generate an id now, except inside a step. There the id depends on the task's arguments, which are not known
-        # until start() or execute() is called.
-        elif type(self._context) is not StepContext:
+        # Generate an id now, except in a step or a job. There the id depends on the task's arguments, which are not
+        # known until start() or execute() is called.
+        elif not depends_on_input(self._context):
             self._get_or_create_run()
 
     def _get_or_create_run(self, input: Any = None) -> WorkflowHandle[Any, R]:
         if self._run is None:
-            self._run = self._handle_of(_new_id(self._context, self._task, input))
+            self._run = self._handle_of(new_id(self._context, self._task.method.component, self._task._codec, input))
         return self._run
 
     def _handle_of(self, id: str) -> WorkflowHandle[Any, R]:
@@ -541,31 +535,6 @@ class TaskHandle[**P, R]:
 
     def __repr__(self) -> str:
         return f"<TaskHandle {self._run or self._task.method.component!r}>"
-
-
-def _new_id(context: Context | None, task: Task[Any, Any], input: Any) -> str:
-    """Return a new run id.
-
-    The id is deterministic if the caller is ``run()``, a step or an idempotent call. So a replay or a retry of the
-    caller does not start a second run.
-    """
-    name = task.method.component
-    if context in _inherited_contexts:  # all forks of an attempt would derive the same ids
-        return new_message_id()
-    if isinstance(context, RunContext):
-        replay = context.replay
-        return fingerprint(replay._record.incarnation, replay._number(Step("call", f"{name}.at", "", None)).key)
-    if isinstance(context, StepContext):
-        # Leave default values out of the digest. The step's next attempt may run newer code that has added a parameter
-        # or a field with a default, and must still get the same id.
-        digest = b"" if input is None else task._codec.digest(input, models.is_generated, has_default)
-        context.starts = context.starts or {}
-        number = next(context.starts.setdefault((name, digest), itertools.count()))
-        return fingerprint(compute_step_id(*context.step), name, digest, number)
-    if context is not None and context.call_id is not None:
-        nested_call_id = context.call_id.nested(f"{name}.at")
-        return fingerprint(nested_call_id.caller, nested_call_id.number)
-    return new_message_id()
 
 
 async def _start_and_return[T](start: Coroutine[Any, Any, None], run: T) -> T:
