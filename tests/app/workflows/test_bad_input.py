@@ -256,7 +256,7 @@ async def test_open_call_whose_arguments_differ_does_not_run_twice(world):
 async def test_swallowed_cancel_is_shown_with_its_line(world, caplog):
     async def script(self, input):
         while True:
-            with contextlib.suppress(Exception):
+            with contextlib.suppress(q.Canceled):
                 return await self.go.wait()
 
     run = await world.run(script)

@@ -163,7 +163,7 @@ async def test_run_that_changes_while_it_is_read_is_not_reported(ends, monkeypat
         class TornReader:
             """Its first scan has a step without the signal before it, like pages from different moments."""
 
-            load = worker.store.load
+            load, scan_page = worker.store.load, worker.store.scan_page
 
             async def scan(self, *arguments):
                 self.scan = worker.store.scan

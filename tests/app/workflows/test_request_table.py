@@ -10,7 +10,7 @@ from quorate.app.admin.connection import open_admin
 from quorate.app.admin.requests import Erase
 from quorate.app.admin.state import find_address
 from quorate.app.core.records.runs import Status
-from quorate.errors import Canceled, NoSuchRun, Rejected, RequestTimeout
+from quorate.errors import NoSuchRun, Rejected, RequestTimeout, RunCanceled
 from quorate.testing import run_app
 
 app = q.App("requests")
@@ -51,8 +51,8 @@ async def observe_result(id):
         return "NoSuchRun"
     except Declined:
         return "raises the error"
-    except Canceled:
-        return "raises Canceled"
+    except RunCanceled:
+        return "raises RunCanceled"
     return "returns the result"
 
 

@@ -34,7 +34,7 @@ __all__ = ["RUN_RETENTION", "define_workflow", "parse_retentions"]
 IDLE_SECONDS: Final = 10.0
 """How long a worker keeps an idle run's key active, after it has removed the run's ``run()`` coroutine from memory."""
 _INTERNAL_METHODS: Final = (
-    "on_reminder", "child_ended", "entries", "resume_for_operator", "terminate", "add_items", "last_items", "admit",
+    "on_reminder", "child_ended", "entries", "repair", "resume_with", "terminate", "add_items", "last_items", "admit",
     "record", "has_token", "preview", "rejoin", "check_child", "begins_again", "has_input",
     "needs_mark", "child_completed", "take", "check_times", "store_entry", "awaits_attempt", "arrival", "cancel_child",
 )  # fmt: skip
@@ -128,7 +128,6 @@ def define_workflow(
     definition = Definition(
         app, component, Declaration("sharded", slots), name=name, passivate=IDLE_SECONDS, where=where
     )
-    definition.methods["repair"].name = definition.methods["resume_with"].name = "resume"  # as middleware sees them
     definition.key_scopes["signal"] = lambda head, signal, value: scope_of_signal(head, signal.name)
     tuple_types = {name: GenericAlias(tuple, (Any, type)) for name, type in signals.items()}
     definition.argument_types["signal"] = lambda signal, value: tuple_types.get(getattr(signal, "name", ""), Any)

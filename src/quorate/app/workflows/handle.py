@@ -357,9 +357,13 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         if from_step is not None and (type(from_step) is not int or from_step < 1):
             raise InvalidArgument(f"invalid from_step={from_step!r}: expected the position of a step, from 1")
         if deadline is not None:
-            seconds = min(to_seconds(deadline, "deadline", may_be_infinite=True), FOREVER_SECONDS)
-            return _call_existing(self, "resume_with", from_step, seconds)
-        return _call_existing(self, "resume") if from_step is None else _call_existing(self, "repair", from_step)
+            deadline = min(to_seconds(deadline, "deadline", may_be_infinite=True), FOREVER_SECONDS)
+        if isinstance(current.get(), RunContext):  # stored journals name these methods
+            if deadline is not None:
+                return _call_existing(self, "resume_with", from_step, deadline)
+            if from_step is not None:
+                return _call_existing(self, "repair", from_step)
+        return _call_existing(self, "resume", from_step, deadline)
 
     def status(self) -> Coroutine[Any, Any, WorkflowStatus]:
         """Return the status of the run. Raises NoSuchRun."""

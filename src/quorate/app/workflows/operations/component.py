@@ -598,21 +598,21 @@ class Runs(Component[str]):
         return {name: await log.read_last(name, count) for name in self.__quorate_program__.outputs} if log else {}
 
     @call(idempotent=True)
-    async def resume(self) -> None:
-        """Try a stuck run again, or give the failed steps of a failed run new attempts."""
-        await self._resume(None)
+    async def resume(self, from_step: int | None = None, deadline: float | None = None) -> None:
+        """Try a stuck run again, or give the failed steps of a failed run new attempts.
+
+        This first removes the outcomes at position ``from_step`` and later. ``deadline`` is in seconds from now.
+        """
+        await self._resume(from_step, deadline)
 
     @call(idempotent=True)
     async def repair(self, from_step: int) -> None:
-        """Remove the outcomes at position ``from_step`` and later from the journal, and resume the run.
-
-        This serves ``resume(from_step=)``.
-        """
+        """Like :meth:`resume`, for another run."""
         await self._resume(from_step)
 
     @call(idempotent=True)
-    async def resume_with(self, from_step: int | None, deadline: float) -> None:
-        """Resume a run with a new deadline, in seconds from now."""
+    async def resume_with(self, from_step: int | None, deadline: float | None) -> None:
+        """Like :meth:`resume`, for another run or an operator. Middleware does not see it."""
         await self._resume(from_step, deadline)
 
     @read
@@ -621,11 +621,6 @@ class Runs(Component[str]):
         await self._require_record()
         with _forward_refusals():
             return await family.preview_repair(self._driver, self.engine, from_step)
-
-    @call(idempotent=True)
-    async def resume_for_operator(self, from_step: int | None, deadline: float | None) -> None:
-        """Resume a run without asking middleware, which would not know the user."""
-        await self._resume(from_step, deadline)
 
     async def _resume(self, from_step: int | None, deadline: float | None = None) -> None:
         """Resume the run.

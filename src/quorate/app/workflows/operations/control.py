@@ -243,7 +243,7 @@ class RunControl:
         """Continue a stuck or failed run; see :meth:`WorkflowHandle.resume`. The run may get stuck or fail again."""
         if deadline is not None:
             deadline = min(to_seconds(deadline, "deadline", may_be_infinite=True), FOREVER_SECONDS)
-        await self._reference(workflow, id).resume_for_operator(from_step, deadline)
+        await self._reference(workflow, id).resume_with(from_step, deadline)
 
     async def end(self, workflow: str, id: str) -> None:
         """End a run as "canceled", without running any of its code or compensations."""
