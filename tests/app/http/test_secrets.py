@@ -1,4 +1,4 @@
-"""Secrets and excluded fields stay on the server, or the router says that it cannot see them."""
+"""Secrets and excluded fields stay on the server."""
 
 import dataclasses
 from collections import OrderedDict
@@ -65,22 +65,32 @@ def expose(annotation, value=None):
     ("annotation", "value"), [(User, User()), (dict[str, User], {"a": User()}), (Row, Row()), (list[Row], [Row()])]
 )
 @in_event_loop
-async def test_results_and_errors_show_no_secret_and_no_excluded_field(annotation, value, caplog):
+async def test_results_and_errors_show_no_secret_and_no_excluded_field(annotation, value):
     app, api = expose(annotation, value)
     async with run_app(app), serve(api, "") as web:
         result, error = await web.get("/Account/a/show"), await web.get("/Account/a/show?is_locked=true")
     assert "anna" in result.text
     assert "hidden" not in result.text + error.text
     assert error.json()["attributes"] == {"typed": result.json(), "count": 3}
-    assert "cannot mask" not in caplog.text
 
 
+@pytest.mark.parametrize("part", [User(), Row(), Table([Row()]), {"name": "anna", "key": SecretStr("hidden")}])
 @pytest.mark.parametrize(
-    "annotation", [Any, object, dict, list, set, MutableMapping, OrderedDict, dict[str, Any], Envelope]
+    ("annotation", "wrap"),
+    [
+        *((annotation, lambda part: part) for annotation in (Any, object)),
+        *((annotation, lambda part: OrderedDict(a=part)) for annotation in (dict, MutableMapping, dict[str, Any])),
+        (list, lambda part: [part]),
+        (Envelope, lambda part: Envelope(data=part.rows if isinstance(part, Table) else part)),
+    ],
 )
-def test_router_warns_about_a_result_whose_type_is_open(annotation, caplog):
-    expose(annotation)
-    assert "cannot mask all secrets in the responses of Account.show" in caplog.text
+@in_event_loop
+async def test_result_whose_type_is_open_shows_no_secret(annotation, wrap, part):
+    app, api = expose(annotation, wrap(part))
+    async with run_app(app), serve(api, "") as web:
+        result, error = await web.get("/Account/a/show"), await web.get("/Account/a/show?is_locked=true")
+    assert "anna" in result.text
+    assert "hidden" not in result.text + error.text
 
 
 @dataclasses.dataclass

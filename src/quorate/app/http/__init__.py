@@ -11,7 +11,6 @@ try:
 except ImportError as error:
     raise ImportError("quorate.app.http needs FastAPI: pip install fastapi") from error
 
-import logging
 from collections.abc import Iterable
 from typing import Any
 
@@ -22,15 +21,12 @@ from quorate.app.http.events import RequestCounter
 from quorate.app.http.openapi import describe_route
 from quorate.app.http.operations import find_operations
 from quorate.app.http.parsing import BodyLimits, RequestParser
-from quorate.app.http.results import is_open
 from quorate.app.http.schemas import Schemas
 from quorate.errors import ConfigError
 
 __all__ = ["router"]
 
 _TIMEOUT = DefaultTimeout(15.0)
-
-_log = logging.getLogger("quorate.app")
 
 
 def router(
@@ -76,12 +72,6 @@ def router(
         paths.setdefault(operation.path, {}).update(
             {verb: (endpoint, description) for verb, description in descriptions.items()}
         )
-        if is_open(operation.result):
-            _log.warning(
-                "the router cannot mask all secrets in the responses of %s.%s, because their type has a place for "
-                "any value: annotate every part of it",
-                operation.definition.name, operation.name,
-            )  # fmt: skip
     _add_routes(routes, paths)
     return routes
 

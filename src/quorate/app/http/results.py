@@ -18,12 +18,12 @@ from pydantic.dataclasses import is_pydantic_dataclass
 from quorate.app.http.operations import Operation
 from quorate.app.model.extensions import Extensions
 from quorate.app.values.codec import Codec
-from quorate.app.values.hidden import MASK, conceal, is_open, mark, needs_concealing
+from quorate.app.values.hidden import MASK, conceal, mark, needs_concealing
 from quorate.app.workflows.handle import WorkflowHandle
 from quorate.values import models
 from quorate.values.annotations import class_of, fields_of, is_record, parts
 
-__all__ = ["adapter_for", "is_open", "json_encoder", "remove_excluded", "shown_attributes", "wrap_at_to_conceal"]
+__all__ = ["adapter_for", "json_encoder", "remove_excluded", "shown_attributes", "wrap_at_to_conceal"]
 
 _cached_adapter: Callable[[Any], pydantic.TypeAdapter[Any]] = functools.lru_cache(maxsize=1024)(pydantic.TypeAdapter)
 

@@ -31,7 +31,7 @@ from quorate.app.common.transient import is_transient
 from quorate.app.core.records.failures import ENCODING_ERRORS, CallPrevented, FailedInOutage, failure_class
 from quorate.app.values.checks import DECODING_ERRORS
 from quorate.app.values.codec import Codec
-from quorate.app.values.hidden import conceal, mark
+from quorate.app.values.hidden import conceal, has_hidden_parts, mark
 from quorate.client.reporting.exits import hide_locals_in_record
 from quorate.client.reporting.frames import free_locals, members_of
 from quorate.errors import (
@@ -295,7 +295,8 @@ class Exceptions:
         attributes = {name: _escape_surrogates(value) for name, value in self.attributes_of(error).items()}
         try:
             hints = self._find_type_hints(self._classes[names[0]], args, attributes)
-            data = check_depth(self._codec.encode(([*names, *hints], args, attributes)), wrappers=2)
+            parts = [*names, *hints], args, {name: self._marked(value) for name, value in attributes.items()}
+            data = check_depth(self._codec.encode(parts), wrappers=2)
         except ENCODING_ERRORS as problem:
             _warn_arrives_as_call_failed(names[0], f"cannot be encoded: {problem}")
             return b""
@@ -303,6 +304,10 @@ class Exceptions:
             _warn_arrives_as_call_failed(names[0], f"take {len(data):,} bytes: at most {DECLARED_BYTES_MAX:,} fit")
             return b""
         return data
+
+    def _marked(self, value: Any) -> Any:
+        """Flag the hidden parts of an attribute, which a caller may decode as plain data."""
+        return msgspec.Raw(mark(self._codec.encode(value), Any, value)) if has_hidden_parts(value) else value
 
     def _find_type_hints(
         self, cls: type[Exception], args: tuple[Any, ...], attributes: dict[str, Any]
