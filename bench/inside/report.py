@@ -143,7 +143,7 @@ def measure_traffic(fleet: Fleet, keys: int, hits: int, warm_up: float, options:
         reports, cost = fleet.cost_of(lambda: fleet.order("traffic", kind, name, keys, rate, seconds))
         return reports, cost / sum(report["calls"] for report in reports)
 
-    _, baseline = run("nothing", options.seconds)
+    baseline = statistics.median(run("nothing", options.seconds)[1] for _ in range(options.rounds))
     traffic.first_cost = run("limited hit", warm_up)[1] - baseline
     for _ in range(options.rounds):
         revision = ask(fleet.processes[0], "revision") if is_ours else 0
