@@ -76,6 +76,7 @@ cdef class Operation:
     cdef Kind kind
     cdef bint owned
     cdef object key     # as the caller wrote it; of a range: (start, end, prefix)
+    cdef object raw     # the bytes of a single key, outside of any namespace
     cdef object value
     cdef object number  # the amount, the expected revision, or the limit of a range
     cdef object ttl, ttl_ms
@@ -94,6 +95,9 @@ cdef class Operation:
         self.ttl_ms = 0 if ttl is None else ttl_ms_of(ttl, owned)
         return 0
 
+    cdef object key_in(self, bytes namespace):
+        return key_of(self.raw, namespace) if namespace else self.raw
+
     cdef tuple span(self, bytes namespace):
         start, end, prefix = self.key
         return range_of(start, end, prefix, namespace)
@@ -110,7 +114,7 @@ cdef class Operation:
             return commands.delete_range(*self.span(prefix), limit=self.number, fence=fence, session=session)
         if owned and self.ttl is not None:
             ttl_ms_of(self.ttl, True)  # raises
-        key = key_of(self.key, prefix)
+        key = self.key_in(prefix)
         if self.kind == PUT:
             if fence is None and not owned and self.ttl is None:  # keywords would make the most frequent command slower
                 return commands.put(key, self.value)
@@ -156,13 +160,13 @@ cdef class Operation:
         :meta private:
         """
         if self.kind == GET:
-            return commands.do_get(key_of(self.key, prefix))
+            return commands.do_get(self.key_in(prefix))
         if self.kind == PUT:
-            return commands.do_put(key_of(self.key, prefix), self.value, owned=self.owned, ttl_ms=self.ttl_ms)
+            return commands.do_put(self.key_in(prefix), self.value, owned=self.owned, ttl_ms=self.ttl_ms)
         if self.kind == DELETE:
-            return commands.do_delete(key_of(self.key, prefix))
+            return commands.do_delete(self.key_in(prefix))
         if self.kind == INCREMENT:
-            return commands.do_increment(key_of(self.key, prefix), self.number, owned=self.owned, ttl_ms=self.ttl_ms)
+            return commands.do_increment(self.key_in(prefix), self.number, owned=self.owned, ttl_ms=self.ttl_ms)
         if self.kind == COMPARE_AND_SET:
             raise InvalidArgument(f"{self!r} cannot be part of a transaction; use when() and then()")
         return (commands.do_range if self.kind == RANGE else commands.do_delete_range)(*self.span(prefix), self.number)
@@ -196,8 +200,7 @@ cdef class Operation:
 
 cdef Operation of_key(Kind kind, object key):
     cdef Operation operation = Operation.__new__(Operation)
-    key_of(key)
-    operation.kind, operation.key = kind, key
+    operation.kind, operation.key, operation.raw = kind, key, key_of(key)
     return operation
 
 
@@ -255,7 +258,7 @@ def keys_if_only_gets(list operations, bytes prefix, /):
     for operation in operations:
         if operation.kind != GET:
             return None
-    return [key_of(operation.key, prefix) for operation in operations]
+    return [operation.key_in(prefix) for operation in operations]
 
 
 @cython.final

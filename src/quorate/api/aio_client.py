@@ -18,7 +18,7 @@ from quorate.api._op import new_compare_and_set, new_delete, new_increment, new_
 from quorate.api.core import Committed, Core, Found, TransactionParts
 from quorate.api.session import AsyncSession
 from quorate.api.watch import AsyncWatch
-from quorate.client._keys import is_young, keys_of, read_key, rows_inside
+from quorate.client._keys import keys_of, read_key, rows_inside, young_copy
 from quorate.client.backend import Member, State
 from quorate.client.callbacks import CallbackThread
 from quorate.client.capabilities import Capabilities
@@ -363,8 +363,7 @@ class Client:
         before. It goes on during an outage. With ``max_age``, it raises NoQuorum instead if no leader has confirmed the
         copy for so many seconds.
         """
-        backend = self._core.backend
-        if consistency == "local" and is_young(backend, max_age) and (copy := backend.copy()) is not None:
+        if consistency == "local" and (copy := young_copy(self._core.backend, max_age)) is not None:
             row = read_key(copy, key, self._core.prefix)
             if self._runner.is_turn_over(0):  # only asyncio
                 await asyncio.sleep(0)
@@ -387,8 +386,8 @@ class Client:
         ...     [row and row.value for row in await client.get_many(["a", "b", "c"])]
         [b'1', None, b'3']
         """
-        backend, prefix = self._core.backend, self._core.prefix
-        if consistency == "local" and is_young(backend, max_age) and (copy := backend.copy()) is not None:
+        if consistency == "local" and (copy := young_copy(self._core.backend, max_age)) is not None:
+            prefix = self._core.prefix
             rows = rows_inside(copy.get_many(keys_of(keys, prefix))[1], prefix)
             if self._runner.is_turn_over(len(rows)):  # only asyncio
                 await asyncio.sleep(0)

@@ -14,7 +14,7 @@ from quorate.api._op import new_compare_and_set, new_delete, new_increment, new_
 from quorate.api._sync.session import Session
 from quorate.api._sync.watch import Watch
 from quorate.api.core import Committed, Core, Found, TransactionParts
-from quorate.client._keys import is_young, keys_of, read_key, rows_inside
+from quorate.client._keys import keys_of, read_key, rows_inside, young_copy
 from quorate.client.backend import Member, State
 from quorate.client.callbacks import CallbackThread
 from quorate.client.capabilities import Capabilities
@@ -352,8 +352,7 @@ class Client:
         before. It goes on during an outage. With ``max_age``, it raises NoQuorum instead if no leader has confirmed the
         copy for so many seconds.
         """
-        backend = self._core.backend
-        if consistency == "local" and is_young(backend, max_age) and (copy := backend.copy()) is not None:
+        if consistency == "local" and (copy := young_copy(self._core.backend, max_age)) is not None:
             return read_key(copy, key, self._core.prefix)
         return self._runner.run(self._core.get(key, consistency, timeout, max_age))
 
@@ -373,8 +372,8 @@ class Client:
         ...     [row and row.value for row in client.get_many(["a", "b", "c"])]
         [b'1', None, b'3']
         """
-        backend, prefix = self._core.backend, self._core.prefix
-        if consistency == "local" and is_young(backend, max_age) and (copy := backend.copy()) is not None:
+        if consistency == "local" and (copy := young_copy(self._core.backend, max_age)) is not None:
+            prefix = self._core.prefix
             return rows_inside(copy.get_many(keys_of(keys, prefix))[1], prefix)
         return self._runner.run(self._core.get_many(keys, consistency, timeout, max_age))
 

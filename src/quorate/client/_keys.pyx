@@ -121,6 +121,8 @@ def rows_inside(list rows, prefix, /):
     return [None if row is None else row.without(len(prefix)) for row in rows] if prefix else rows
 
 
-def is_young(backend, max_age, /):
-    """Return whether a leader has confirmed the backend's copy recently enough. False for an invalid ``max_age``."""
-    return max_age is None or (type(max_age) in (int, float) and backend.age <= max_age < 1e9)
+def young_copy(backend, max_age, /):
+    """Return the copy in this process, or None. Also None if it is too old, or if ``max_age`` is invalid."""
+    if max_age is None or (type(max_age) in (int, float) and backend.age <= max_age < 1e9):
+        return backend.copy()
+    return None
