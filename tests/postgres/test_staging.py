@@ -5,7 +5,6 @@ import contextlib
 
 import pytest
 
-from app.support.fault_rig import until
 from backends.servers import ETCD, _ask
 from backends.setups import cluster_of
 from cli.running import invoke
@@ -17,9 +16,7 @@ from quorate.app.admin.connection import open_admin
 from quorate.app.admin.queues import read_queues
 from quorate.app.admin.readers import WorkerReader
 from quorate.app.admin.status import read_health
-from quorate.app.placement.table import WORKERS
 from quorate.app.sync import SyncRunning
-from quorate.app.transport.stamps import OtherCopy
 from quorate.errors import ConfigError, QuorateError, Unreachable
 from quorate.postgres.url import parse_url
 
@@ -202,36 +199,6 @@ def test_export_names_no_worker_and_no_store(postgres, tmp_path):
         async with app.run(url):
             await command("import", "ledger", file, "--url", copied)
             assert (await asyncio.to_thread(deposit, copied, None), await account("anna").balance()) == (101, 100)
-
-    asyncio.run(main())
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("deployment", [copying.dump], indirect=True)
-def test_worker_without_stamps_is_recognized_by_its_renewals(deployment, postgres, monkeypatch, patient_handshakes):
-    (url, copy), (app, account), (caller, far_account) = deployment, make_app(), make_app()
-    # This worker has no stamp in its greeting, and no process id in its row.
-    monkeypatch.setattr("quorate.app.transport.stamps.Stamper.next_stamp", b"")
-    monkeypatch.setattr("quorate.app.worker.runs.process_id", lambda stamp: "")
-    monkeypatch.setattr("quorate.app.worker.joining.process_id", lambda stamp: "")
-
-    async def main():
-        async with app.run(url.replace(copying.SHORT_PAUSE, "max_lease=60"), name="old", ttl=30):
-            await account("anna").deposit(100)
-            async with caller.connect(await asyncio.to_thread(copy)) as staging:
-                table, peers = staging.watcher.table, staging.caller._peers
-                route = table.workers["old"].route
-                with pytest.raises(Unreachable):
-                    await far_account("anna", timeout=4).deposit(10)
-                with pytest.raises(OtherCopy):
-                    await peers.connect("old", route)
-                await staging.client.delete(WORKERS + "old")  # as if the copied lease had ended during a handshake
-                await until(lambda: "old" not in table.workers)
-                with pytest.raises(Unreachable, match="it has left"):
-                    await peers.connect("old", route)
-            await asyncio.to_thread(postgres.sql, r"\c production", "CALL quorate.quorate_kv_restored()")  # a failover
-            async with caller.connect(url):
-                assert await far_account("anna").deposit(1) == 101
 
     asyncio.run(main())
 

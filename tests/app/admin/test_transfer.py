@@ -182,6 +182,7 @@ def test_state_moves_to_another_service_and_back(run, url, service_url):
     run("migrate", "--to-url", service_url)
     run("migrate", "--url", service_url, "--slots=Account=3")
     run("migrate", "--url", service_url, "--to-url", url, "--replace")
+    run("adopt", "--url", service_url)
     check(service_url, None, 3)
     check(url, None, 3)
 

@@ -42,8 +42,6 @@ ENTRY_TTL_SECONDS: Final = 3 * RENEW_SECONDS
 PORTLESS_RENEW_SECONDS: Final = 3.0
 CHECKED_WORKERS_MAX: Final = 8
 ENTRIES_MAX: Final = 10_000
-RENEWAL_WAIT_SECONDS: Final = 3.0
-"""How long a caller waits for a worker without stamps to renew its session, which shows that it uses this cluster."""
 
 
 @final
@@ -65,20 +63,6 @@ class ClusterStamps:
         if service is None or row is None or row.id != process_id(stamp):
             return False
         return service.was_renewed(row.session) or service.was_opened(row.session, row.joined)
-
-    async def is_copied(self, worker: str) -> bool:
-        """See ``StampSource``. Only PostgreSQL shows whether a session has been renewed since a restore."""
-        service, row = postgres_of(self._client), self._table.workers.get(worker)
-        if service is None:
-            return False
-        if row is None:  # a copied session may end during the handshake, while its worker still serves the original
-            raise Unreachable("it has left the app")
-        if row.joined >= service.era:
-            return False
-        deadline = asyncio.get_running_loop().time() + RENEWAL_WAIT_SECONDS
-        while not service.was_renewed(row.session) and asyncio.get_running_loop().time() < deadline:
-            await asyncio.sleep(RENEWAL_WAIT_SECONDS / 30)
-        return not service.was_renewed(row.session)
 
 
 class ListedWorker(NamedTuple):

@@ -67,9 +67,6 @@ class StampSource(Protocol):
     def has_seen_write(self, worker: str, stamp: bytes) -> bool:
         """Return whether the process that offers a stamp is known to have written here since this caller connected."""
 
-    async def is_copied(self, worker: str) -> bool:
-        """Return whether a worker that writes no stamp is known to use another copy of the cluster."""
-
 
 @final
 class Stamper:
@@ -116,25 +113,23 @@ class StampChecker:
 
     def needs_check(self, name: str, stamp: bytes) -> bool:
         """Return whether the worker that offers this stamp has to write it."""
-        if stamp and self._source.has_seen_write(name, stamp):
+        if self._source.has_seen_write(name, stamp):
             self._remember(stamp[:ID_BYTES], has_passed=True)
         until = self._refused_until.get(stamp[:ID_BYTES], 0.0)
-        return bool(stamp) and until is not None and until <= time.monotonic()
+        return until is not None and until <= time.monotonic()
 
-    async def verify(self, name: str, stamp: bytes, answer: Awaitable[Message | QuorateError] | None) -> bool | None:
+    async def verify(self, stamp: bytes, answer: Awaitable[Message | QuorateError] | None) -> bool | None:
         """Return whether a worker uses this cluster, or None if it has no room for its stamp. Raises QuorateError.
 
         ``answer`` is the worker's answer to the request to write its stamp, or None if there was no such request.
         """
-        if not stamp:
-            return not await self._source.is_copied(name)
         id = stamp[:ID_BYTES]
         if answer is not None:
             reply = await answer
             if not isinstance(reply, Reply):
                 raise Unreachable(reply.message if isinstance(reply, Failure) else str(reply))
             if (writer := msgspec.msgpack.decode(reply.value, type=str | None)) is None:
-                return False if id in self._refused_until or await self._source.is_copied(name) else None
+                return False if id in self._refused_until else None
             stored = await self._source.read(writer)
             self._remember(id, has_passed=stored.startswith(id) and stored >= stamp)
         return self._refused_until.get(id, 0.0) is None

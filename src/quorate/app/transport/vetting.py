@@ -23,8 +23,6 @@ class VettedPeer(Protocol):
     on_refusal: Callable[[Any], QuorateError] | None
 
     @property
-    def name(self) -> str: ...
-    @property
     def stamp_answer(self) -> asyncio.Future[Message | QuorateError]: ...
     async def show_proof(self, proof: Proof) -> bool: ...
 
@@ -52,7 +50,7 @@ class Vetting:
         """Return whether a worker uses the cluster of this process. Raises QuorateError if that is unknown."""
         prover, has_stamp = self._prover, None
         if has_asked or prover.row is None:
-            has_stamp = await self._checker.verify(peer.name, stamp, peer.stamp_answer if has_asked else None)
+            has_stamp = await self._checker.verify(stamp, peer.stamp_answer if has_asked else None)
             if has_stamp is False:
                 return False
             if has_stamp is None:
