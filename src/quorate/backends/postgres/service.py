@@ -66,12 +66,6 @@ class Postgres:
         """How long no lock or slot gets a new holder, because the database may have forgotten one."""
         return max(self.withheld_until - time.monotonic(), 0.0)
 
-    @property
-    def era(self) -> int:
-        """The first revision since the last promotion or restore."""
-        head = self._channel.head
-        return 0 if head is None else head.era
-
     def _on_new_head(self, has_lost: bool) -> None:
         head = self._channel.head
         assert head is not None, "the client has attached"
