@@ -45,7 +45,7 @@ async def test_check_names_each_ignored_signal_and_field_and_still_succeeds(url,
     report = await asyncio.to_thread(shell.json, f"{command}:extended")
     assert (report["open"], report["would_ignore"], report["groups"]) == (3, 0, [])
 
-    report = await asyncio.to_thread(shell.json, f"{command}:renamed")
+    report = await asyncio.to_thread(shell.json, f"{command}:reduced")
     assert (report["would_be_stuck"], report["would_ignore"]) == (0, 2)
     assert {group["outcome"] for group in report["groups"]} == {"ignored"}
     assert {group["reason"].partition(":")[0]: sorted(group["ids"]) for group in report["groups"]} == {
@@ -54,6 +54,9 @@ async def test_check_names_each_ignored_signal_and_field_and_still_succeeds(url,
         "the signal note is unread, and the code does not declare it": ["full", "unread"],
         "the signal count is unread, and does not fit its type": ["unread"],
     }
-    text = (await asyncio.to_thread(shell.run, f"{command}:renamed")).stdout
+    text = (await asyncio.to_thread(shell.run, f"{command}:reduced")).stdout
     assert "would ignore a stored value: 2 runs of Post\n  the signal note is unread" in text
     assert text.endswith("0 of 3 open runs would be stuck; 2 would ignore a stored value\n")
+
+    text = (await asyncio.to_thread(shell.run, f"{command}:renamed", code=1)).stdout
+    assert "it has the field 'city', which Address lacks, and no field 'town'" in text

@@ -1,4 +1,4 @@
-"""Versions of an app that all fit the same journals. ``renamed`` ignores stored values, and ``extended`` does not."""
+"""Versions of an app. ``extended`` and ``reduced``, which ignores stored values, fit the journals of ``first``."""
 
 from types import SimpleNamespace
 
@@ -56,4 +56,5 @@ def build(fields: list[str], signal: str = "note", count_type: type = int) -> Si
 
 first = build(["city"])
 extended = build(["city", "street"]).app
-renamed = build(["town"], "remark", str).app
+reduced = build([], "remark", str).app
+renamed = build(["town"]).app
