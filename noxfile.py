@@ -42,7 +42,7 @@ SANITIZED = {
     "test_catching_up.py::test_follower_catches_up_from_the_segments "
     "test_catching_up.py::test_follower_gets_a_snapshot_if_the_segments_cannot_be_read",
     "raft": "test_bad_input.py test_eviction.py test_log.py test_memory.py",
-    "recipes": "test_lock.py test_queue.py test_callbacks.py",
+    "recipes": "test_lock.py test_queue.py test_callbacks.py test_limiter.py test_cache.py",
     "ring": "test_ring_value.py test_places.py test_ketama.py test_threads.py",
 }
 """Tests in which compiled code gets bytes from outside, threads meet, or memory changes its owner. The other tests call
