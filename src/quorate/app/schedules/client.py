@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any, Final, final, overload
 
+import msgspec
+
 from quorate.app.common.durations import CALL_TIMEOUT
 from quorate.app.common.names import is_printable
 from quorate.app.model.definition import Definition
@@ -12,6 +14,7 @@ from quorate.app.model.listing import Listing
 from quorate.app.schedules.records import ScheduleStatus, Terms, status_of
 from quorate.app.schedules.when import Cron, Every
 from quorate.app.tasks.task import Task, workflow_of
+from quorate.app.values import flags
 from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.workflow import Workflow
 from quorate.client.reporting.exits import hides_locals
@@ -73,8 +76,9 @@ class Schedules:
                 f"the arguments of the schedule {name!r} have {len(arguments):,} bytes, and at most "
                 f"{ARGUMENTS_BYTES_MAX:,} fit: store the data elsewhere, and pass a reference to it"
             )
+        signature = flags.flag_secret(msgspec.msgpack.encode(start.signature)) or b""
         options = StartOptions(when.group or "", int(when.priority))
-        await reference.set(Terms(when._timing, when._policy, options, workflow.name, arguments, start.signature))
+        await reference.set(Terms(when._timing, when._policy, options, workflow.name, arguments, signature))
 
     async def get(self, name: str) -> ScheduleStatus | None:
         """Return the schedule called ``name``, or None. Raises InvalidArgument for an invalid name."""

@@ -219,7 +219,8 @@ class ScheduleKey(Component[str]):
         for run in due_runs[:RUNS_PER_UPDATE_MAX]:
             schedule.started[run.id] = terms.workflow
             parent = Parent(SCHEDULES, self.key.encode(), SCHEDULES, f"{run.id}#0", terms.options)
-            arguments = msgspec.msgpack.encode((parent, terms.arguments, terms.signature))
+            signature = msgspec.Raw(terms.signature) if terms.signature else b""
+            arguments = msgspec.msgpack.encode((parent, terms.arguments, signature))
             # The message calls the run's "follow" method, which starts the run and subscribes the schedule to its
             # outcome. Building it needs only the workflow's name, not its class, which this version of the program may
             # lack. In that case the message stays in the outbox until the workflow is deployed.

@@ -29,7 +29,8 @@ class Terms(msgspec.Struct, frozen=True):
     workflow: str
     arguments: bytes
     signature: bytes = b""
-    """The signature of ``start()`` in the version that has set the schedule; see ``values/signatures.py``."""
+    """The encoded signature of ``start()`` in the version that has set the schedule; see ``values/signatures.py``.
+    It is flagged as a secret, because it has the defaults of hidden fields."""
 
 
 class StoredSchedule(msgspec.Struct, omit_defaults=True):
