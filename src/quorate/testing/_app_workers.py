@@ -12,12 +12,12 @@ from typing import Any, Final
 from quorate.app import Running
 from quorate.app.core.records.wire import PING, Call
 from quorate.app.jobs.scheduler import JobScheduler
-from quorate.app.model.context import Context
 from quorate.app.model.definition import Definition
 from quorate.app.placement.plan import next_plan
 from quorate.app.placement.table import HAS_INCOMING, Table
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
+from quorate.app.runtime.standalone import JobContext
 from quorate.app.state.store import StateStore
 from quorate.app.stores.binding import CLUSTER
 from quorate.app.workflows.journal.records import compute_step_id
@@ -96,7 +96,7 @@ def _all_steps_wait_for_limits(workers: Sequence[Running], running: Running) -> 
 def _all_jobs_wait_for_limits(running: Running, scheduler: JobScheduler) -> bool:
     """Return whether the running jobs wait in ``acquire()``, which may need the clock to advance."""
     waiting = (
-        {context for context in running.limit_clients.waiting_contexts if type(context) is Context}
+        {context for context in running.limit_clients.waiting_contexts if type(context) is JobContext}
         if running.limit_clients
         else ()
     )
