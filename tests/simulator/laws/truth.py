@@ -108,7 +108,7 @@ def _rule_broken_by_run_request(judge, request):
         return has_existed and "NoSuchRun means that there is no run"
     if isinstance(error, RunEnded):
         return not statuses & ENDED and "RunEnded means that the run has ended"
-    if isinstance(error, CallFailed) and error.type == "ResultErased":
+    if isinstance(error, CallFailed) and not isinstance(error, StepFailed) and error.type == "ResultErased":
         is_repetition = any(request.token in history.signals for history in histories)
         # A request is sent again if a fault has lost its answer, and the run that it changed may be erased by then.
         is_own_run = any(

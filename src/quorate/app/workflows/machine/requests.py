@@ -255,7 +255,8 @@ def _has_unhandled_deadline(run: RunState) -> bool:
     Such a run must not begin.
     """
     record = run.record
-    has_passed = record.deadline is not None and record.deadline <= run.now
+    # The clock of a new owner may be behind the one that has started the run.
+    has_passed = record.deadline is not None and record.deadline <= max(run.now, record.started)
     return has_passed and not (record.cancel or record.has_ignored_cancel)
 
 
