@@ -434,7 +434,7 @@ def validator_of(annotation: Any, constraints: list[Any]) -> Callable[[Any], Any
         ) from None
     for base in annotation, Any:  # pydantic cannot resolve every name in the type, which the value has anyway
         # Only a wrapper can have a configuration if the type itself is a class with fields.
-        wrapper = GenericAlias(tuple, (Annotated[base, *constraints],))
+        wrapper: Any = GenericAlias(tuple, (Annotated[base, *constraints],))
         adapter: Any = pydantic.TypeAdapter(wrapper, config={"arbitrary_types_allowed": True})
         if adapter.pydantic_complete:
             break

@@ -504,9 +504,8 @@ class Method(BaseMethod):
 
     def decode_arguments(self, data: msgspec.Raw | bytes) -> tuple[Any, ...]:
         """Decode arguments into the annotated types. Raises InvalidArgument with the name of the wrong one."""
-        arguments: tuple[Any, ...]
         try:
-            arguments = self._decode_exact(data)
+            arguments: tuple[Any, ...] = self._decode_exact(data)
             return arguments
         except msgspec.DecodeError:
             pass  # the caller has another version of the method, or an argument is wrong
@@ -514,7 +513,7 @@ class Method(BaseMethod):
             if self._starts_run and holds_arguments(cls := self.parameters[0].annotation):
                 items = flags.items_of(bytes(data))
                 data = flags.build_array([*(align(input, cls) for input in items[:1]), *items[1:]])
-            arguments = self._decode_any_number(data)
+            arguments = tuple(self._decode_any_number(data))
         except UnknownArgument as error:
             raise InvalidArgument(f"{self.shown}: {error}") from error
         except msgspec.DecodeError as error:
