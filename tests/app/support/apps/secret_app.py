@@ -120,7 +120,7 @@ class Safe(q.Component[str]):
     @q.call(idempotent=True)
     async def keep(self, login: Login) -> Person:
         await self.state.put(login)
-        await self.state.map("items", Person).put("a", ADMIN)
+        await self.state.map("items", Login).put("a", login)
         return ADMIN
 
     @q.call(idempotent=True, retry=TWICE)
