@@ -26,6 +26,8 @@
  * therefore need an alarm on the clock of clock_microseconds(). Without such alarms, no wait is longer than this. */
 enum { SHORT_WAIT_US = 400000 };
 
+enum { HELP_DELAY_MAX_US = 5000, PAUSE_PER_DELAY = 200, PAUSE_MAX_US = 5000000 }; /* see end_lending */
+
 enum { OWN_DESCRIPTORS = 2 }; /* the wake-up pipe and the alarm */
 
 /* A watched descriptor. The table is indexed by descriptor, because descriptors are small and dense numbers. */
@@ -44,6 +46,7 @@ struct poller {
     void *context;
     pthread_mutex_t lending; /* held by a thread that helps */
     uint64_t waits_until;    /* under that lock: the deadline of the loop's wait; 0: it is not waiting */
+    uint64_t lends_again_at; /* no thread may help before; 0: any time */
 #if POLLER_EPOLL
     int epoll;
     int alarm;         /* a timer on the clock of clock_microseconds() */
@@ -243,9 +246,24 @@ static void drain(int descriptor) {
 }
 
 #if POLLER_EPOLL
-static void set_waiting(poller *poller, uint64_t deadline) {
+static void begin_lending(poller *poller, uint64_t deadline) {
+    if (poller->lends_again_at && clock_microseconds() < poller->lends_again_at) return;
+    poller->lends_again_at = 0;
     pthread_mutex_lock(&poller->lending);
     poller->waits_until = deadline;
+    pthread_mutex_unlock(&poller->lending);
+}
+
+/* A helper that loses the processor holds up the loop. On a busy machine a thread that computes a lot waits longer for
+ * it than the loop would, so the loop then does its own work for a while. */
+static void end_lending(poller *poller) {
+    if (pthread_mutex_trylock(&poller->lending)) {
+        const uint64_t began = clock_microseconds();
+        pthread_mutex_lock(&poller->lending);
+        const uint64_t now = clock_microseconds(), pause = (now - began) * PAUSE_PER_DELAY;
+        if (now - began > HELP_DELAY_MAX_US) poller->lends_again_at = now + (pause < PAUSE_MAX_US ? pause : PAUSE_MAX_US);
+    }
+    poller->waits_until = 0;
     pthread_mutex_unlock(&poller->lending);
 }
 #endif
@@ -255,10 +273,10 @@ int poller_wait(poller *poller, poller_event *events, size_t capacity, uint64_t 
 #if POLLER_EPOLL
     size_t room = capacity < poller->capacity ? capacity : poller->capacity;
     const int milliseconds = patience(poller, deadline);
-    if (milliseconds) set_waiting(poller, deadline);
+    if (milliseconds) begin_lending(poller, deadline);
     const int count = epoll_wait(poller->epoll, poller->ready, (int)room + OWN_DESCRIPTORS, milliseconds);
     const int reason = errno;
-    if (milliseconds) set_waiting(poller, 0);
+    if (milliseconds) end_lending(poller);
     if (count < 0) return (errno = reason) == EINTR ? 0 : -1;
     for (int i = 0; i < count; i++) {
         int descriptor = poller->ready[i].data.fd;

@@ -54,7 +54,8 @@ typedef uint64_t (*poller_work)(void *context);
 
 /* Do `work` in this thread if the loop is waiting, which saves waking it, and return 1. Until `work` returns, the loop
  * does not leave poller_wait, so `work` may use all its state, and change what the poller watches. Returns 0 at once if
- * the loop is running or another thread is helping, and always with poll(2), which would not see such changes. */
+ * the loop is running or another thread is helping, for some seconds after a helper has held up the loop, and always
+ * with poll(2), which would not see such changes. */
 int poller_help(poller *poller, poller_work work, void *context);
 
 /* Set the work that poller_nudge does, before other threads use the poller. */

@@ -57,11 +57,41 @@ static void test_help(void) {
     poller_free(poller);
 }
 
+static uint64_t wake_and_dawdle(void *poller) {
+    poller_wake(poller);
+    usleep(50000);
+    return UINT64_MAX;
+}
+
+/* Return whether a thread can help during the next wait of the loop. */
+static int can_help(poller *poller, poller_work work, void *context) {
+    pthread_t thread;
+    int has_helped = 0;
+    CHECK(pthread_create(&thread, NULL, wait_forever, poller) == 0);
+    for (int i = 0; i < 100 && !(has_helped = poller_help(poller, work, context)); i++) usleep(500);
+    if (!has_helped || work != wake_and_dawdle) poller_wake(poller);
+    CHECK(pthread_join(thread, NULL) == 0);
+    return has_helped;
+}
+
+static void test_slow_helper_ends_the_help(void) {
+    poller *poller = poller_new(1);
+    uint64_t work[2] = {0, UINT64_MAX};
+    int is_refused = 0;
+    for (int i = 0; i < 20 && !is_refused; i++) {
+        can_help(poller, wake_and_dawdle, poller);
+        is_refused = !can_help(poller, count_and_return, work);
+    }
+    CHECK(is_refused);
+    poller_free(poller);
+}
+
 int main(void) {
     poller_event events[4];
     int a[2], b[2], c[2];
     char text[8];
     test_help();
+    test_slow_helper_ends_the_help();
     CHECK(poller_new(0) == NULL && errno == EINVAL);
     poller *poller = poller_new(2);
     CHECK(poller && poller_name()[0]);
