@@ -18,11 +18,13 @@ from typing import Any
 
 import quorate
 import quorate.aio
-from common.nodes import FOLLOWER, LEADER, url_of
+from common.nodes import url_of
 from common.processes import TIMEOUT
 from everyday.calls import CALLS, Setup
 from quorate.api.aio_node import client_of
 
+CONFIG = quorate.RaftConfig(election_timeout_min_ms=1000, election_timeout_max_ms=2000, move_slow_leader=False)
+"""The leader must stay where it is, also while the callers keep all cores busy."""
 WARM_UP = 3
 """Calls that are not measured, because they open a session or define a name."""
 
@@ -126,7 +128,7 @@ def caller_of(place: dict[str, Any]) -> Iterator[Caller]:
         yield Caller(lambda: redis.Redis("127.0.0.1", place["port"]), open_redis)
     elif "name" in place:
         name = place["name"]
-        options: dict[str, Any] = {"config": LEADER if name == "a" else FOLLOWER, "shared": name == "c"}
+        options: dict[str, Any] = {"config": CONFIG, "shared": name == "c"}
         with quorate.Node(name, members=place["members"], data_dir=f"{place['folder']}/{name}", **options) as node:
 
             async def open_embedded() -> Any:

@@ -20,10 +20,11 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import quorate
 from common.floor import Floor, describe_floor
-from common.nodes import free_addresses
+from common.nodes import free_addresses, url_of
 from common.output import machine, spread, table
-from common.processes import MAIN, child, processor_seconds, receive, send, stop
+from common.processes import MAIN, TIMEOUT, child, processor_seconds, receive, send, stop
 from everyday import calls
 from everyday.caller import serve
 from quorate.testing.processes import reserve_port
@@ -56,6 +57,8 @@ def start_quorate(stack: ExitStack, folder: str) -> dict[str, Column]:
     remote = start_caller(stack, members=members)
     for process in (*nodes, remote):
         receive(process)
+    with quorate.connect(url_of(members), timeout=TIMEOUT) as client:
+        client.transfer_leadership("a")
     pids = [node.pid for node in nodes]
     return {
         LEADER: Column(nodes[0], pids),
