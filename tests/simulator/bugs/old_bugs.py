@@ -257,13 +257,7 @@ DEPLOYMENT_BUGS = (
         "generated-field-refuses-repeated-start",
         "A repeated start is refused as another input if its pydantic model has a field with a default factory.",
         "6b623e06",
-        (
-            Edit(
-                "quorate.app.model.methods",
-                "generated_paths(arguments) if self._sends_generated_paths else None",
-                "None",
-            ),
-        ),
+        (Edit("quorate.app.model.methods", "self._read_generated_paths(data, arguments)", "pass"),),
         WORKFLOW_TESTS + "test_changed_input_types.py::test_same_body_with_generated_fields_starts_a_run_once",
     ),
     Mutation(
@@ -693,8 +687,8 @@ MESSAGE_BUGS = (
         (
             Edit(
                 "quorate.app.state.base_store",
-                '"check_writable", "scan_back")',
-                '"check_writable", "scan_back", "take_many", "first_due")',
+                "name in _USERS_MEMBERS and",
+                'name in (*_USERS_MEMBERS, "take_many", "first_due") and',
             ),
         ),
         needs="a user's store that has its own due(), and passes unknown names on to one of Quorate's stores",
