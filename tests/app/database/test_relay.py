@@ -452,7 +452,7 @@ async def test_rows_wait_in_the_table_for_a_pool_without_workers(open_till):
 async def test_obstacle_that_a_crashed_relay_has_reported_ends_with_it(open_till):
     async with open_till() as till:
         await till.send((till.Checkout.at("o1").start, 5))
-        await till.team.execute("UPDATE quorate_outbox SET format = 2")
+        await till.team.execute("UPDATE quorate_outbox SET format = 3")
         async with till.run() as rig:
             problems = rig.running.host.environment.problems
             assert not problems.is_empty
@@ -517,7 +517,7 @@ async def test_rows_wait_for_code_that_knows_their_method_and_later_ones_stay_be
         ("method = 'terminate'", "has no Checkout.terminate() that"),
         ("method = 'status'", "has no Checkout.status() that"),
         ("id = 'x'", "row 1 has the id 'x', which is not a number"),
-        ("format = 2", "row 1 has the format 2: upgrade Quorate"),
+        ("format = 3", "row 1 has the format 3: upgrade Quorate"),
         ("message = zeroblob(9000000)", "9,000,000 bytes, which do not fit"),
     ],
 )

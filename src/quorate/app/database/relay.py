@@ -224,7 +224,7 @@ class Databases:
             return f"the relay's worker has no {name} that takes messages: run a version of the app that has it"
         if row is None:
             return "" if self._table.claims.get(component) else f"no worker hosts {component}: start one"
-        if row.format != FORMAT:
+        if row.format not in range(1, FORMAT + 1):
             return f"row {row.number} has the format {row.format!r}: upgrade Quorate in all workers"
         if type(row.id) is not int:  # SQLite stores any type, and the relay could not delete this row
             return f"row {row.number} has the id {row.id!r}, which is not a number: delete it"

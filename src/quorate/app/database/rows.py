@@ -35,8 +35,8 @@ __all__ = [
 ]
 
 
-FORMAT: Final = 1
-"""The version of a row's layout, which is stored in the column ``format``."""
+FORMAT: Final = 2
+"""The version of a row, which is stored in the column ``format``. A relay leaves rows of a later one in the table."""
 BAIT: Final = "."
 """Stands for the component of a row that only tests whether a relay runs; see ``pairing.py``."""
 COUNTED_MAX: Final = 100_000

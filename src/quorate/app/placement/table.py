@@ -13,7 +13,7 @@ Pure: the table is fed with rows and events. All its rows share one prefix, so t
     live/pauses/queue/<queue>           empty; no worker begins a task of that queue
     live/pauses/task/<task>             empty; the same for one task
     live/stalls/<worker>                the name of a worker that has found it stalled; owned by that one's session
-    live/incoming                       empty; the app has enqueued a task, so workers host the relay of such tasks
+    live/incoming                       a format; the app has enqueued a task, so workers host the relay of such tasks
     live/certificates/<number>          a certificate for connections between workers, if they are encrypted
     live/imported                       when the state was last imported, in seconds since 1970
 """

@@ -9,10 +9,10 @@ All parts are in hex. A higher priority has a lower rank, the group is a hash or
 Each of the two forms is a *section* of a task's rows. The rows of one priority are a *level*, and those of one group in
 a level are a *lane*. A section of the second form is a single level and lane.
 
-A write has the condition that the row ``live/incoming`` exists. The first write of an app creates that row, after it
-has checked that the app has queues. Workers watch it, and host the relay only from then on. So an app that never
-enqueues pays nothing, and a process that does has nothing to remember or to watch. A migration to another cluster
-deletes the row, and the app's record then prevents its return.
+A write has the condition that the row ``live/incoming`` has this release's format. The first write of an app stores
+that row, after it has checked that the app has queues and no old workers. Workers watch it, and host the relay only
+from then on. So an app that never enqueues pays nothing, and a process that does has nothing to remember or to watch. A
+migration to another cluster deletes the row, and the app's record then prevents its return.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ import xxhash
 from quorate.api import op
 from quorate.api.core import Core
 from quorate.app.core._core import run_value_max
+from quorate.app.core.records.format import FORMAT
 from quorate.app.delivery.relay import OVERHEAD_BYTES_MAX
 from quorate.app.limits.records import PRIORITY_MAX
 from quorate.app.placement.table import HAS_INCOMING, SECRET, WORKERS, Table
@@ -35,7 +36,7 @@ from quorate.app.stores.binding import RECORD, decode_record
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
-from quorate.errors import LimitExceeded, NeverSupported, QuorateError
+from quorate.errors import LimitExceeded, NeverSupported, QuorateError, Unsupported
 from quorate.store import commands
 
 __all__ = [
@@ -66,7 +67,8 @@ Rows: TypeAlias = Sequence[tuple[bytes, bytes]]
 _LANE: Final = re.compile(rb"((incoming/[^/]*/p)([0-9a-f]{8}))[0-9a-f]*/")
 _SECTION: Final = re.compile(rb"incoming/[^/]*(?:/.?)?", re.DOTALL)
 _DEFAULT_RANK: Final = b"%08x" % PRIORITY_MAX
-_HAS_INCOMING: Final = op.exists(HAS_INCOMING)
+_FORMAT: Final = b"%d" % FORMAT
+_HAS_INCOMING: Final = op.value(HAS_INCOMING) == _FORMAT
 
 
 class IncomingRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -182,11 +184,16 @@ def _transactions(core: Core, rows: Rows) -> Iterator[list[bytes]]:
 
 
 def _allow_incoming_rows(core: Core, task: str, timeout: float | None) -> Flow[None]:
-    """Create the row ``live/incoming``. Raises Unsupported if the app cannot have queues, and ConfigError if it has
+    """Store the row ``live/incoming``. Raises Unsupported if the app cannot run the task, and ConfigError if it has
     moved."""
     table = Table()
     for row in (yield from core.range("", "", WORKERS, 1, "linearizable", timeout)):
         table.put(row.key, row.value, row.create_revision, row.mod_revision, row.session)
+    if old := [worker.name for worker in table.workers.values() if worker.format < FORMAT]:
+        raise Unsupported(
+            f"{task}.enqueue(): the worker {old[0]} has an earlier release of Quorate, which cannot read this task: "
+            "upgrade the workers first"
+        )
     if any(name == task and offer.task is None for name, offer in table.offers()):
         raise NeverSupported(f"{task}.enqueue() needs a store with indexes: give it the methods of q.IndexStore")
     # Commands recognize an app by its secret, which does not exist if no worker has ever run.
@@ -196,5 +203,5 @@ def _allow_incoming_rows(core: Core, task: str, timeout: float | None) -> Flow[N
     if record is not None:
         decode_record(record.value).check_present(core.prefix.split(b"/")[-2].decode())
     is_unchanged = op.mod_revision(RECORD) == (0 if record is None else record.mod_revision)
-    allow = op.put(HAS_INCOMING, b"").part(core.prefix)
+    allow = op.put(HAS_INCOMING, _FORMAT).part(core.prefix)
     yield from core.transact([is_unchanged.encoded(core.prefix)], [allow], [], timeout)
