@@ -79,7 +79,7 @@ async def test_step_that_would_lose_a_field_is_stuck_unless_its_run_began_under_
             await until(lambda run=run: is_stuck(run))
             assert reason in (await run.status()).reason
             await run.cancel()
-        monkeypatch.setattr(old_rules, "accepts_lossy_arguments", lambda record: True)
+        monkeypatch.setattr(old_rules, "accepts_lossy_values", lambda record: True)
         assert [await Book.at(f"old {one}").execute(one) for one in ("argument", "constraint")] == [500, 500]
 
 

@@ -32,8 +32,8 @@ _cached_adapter: Callable[[Any], pydantic.TypeAdapter[Any]] = functools.lru_cach
 class _ConcealingHandle(WorkflowHandle[Any, Any]):
     __slots__ = ()
 
-    def _decode(self, data: bytes, type: Any, role: str) -> Any:
-        return super()._decode(conceal(data, type), type, role)
+    def _decode(self, data: bytes, type: Any, role: str, may_lose_fields: bool = False) -> Any:
+        return super()._decode(conceal(data, type), type, role, may_lose_fields)
 
 
 def wrap_at_to_conceal(operation: Operation, at: Callable[..., Any]) -> Callable[..., Any]:

@@ -319,7 +319,9 @@ class Method(BaseMethod):
             self._decode_any_number: Final = _constraining(
                 lambda data: msgspec.structs.astuple(decode(data)), constrain
             )
-            self._decode_result = ignoring_removed_fields(codec.decoder_for(result).decode, result)
+            decoder = codec.decoder_for(result)
+            decode_result = decoder.decode_unchecked if strictness == "old" else decoder.decode
+            self._decode_result = ignoring_removed_fields(decode_result, result)
             # The input of a task is a second level around its arguments.
             wrappers = 2 if getattr(function, _STARTS_RUN_ATTRIBUTE, None) == "task" else 1
             self._encode_arguments = checks.encoder(self._arguments_type, types.decode_arguments, strictness, wrappers)

@@ -215,7 +215,7 @@ class Task[**P, R]:
                 f"{self.method.shown}: {name!r} is a resource, which the worker provides: leave it out"
             )
         method, context = self.method, current.get()
-        if isinstance(context, RunContext) and old_rules.accepts_lossy_arguments(context.replay._record):
+        if isinstance(context, RunContext) and old_rules.accepts_lossy_values(context.replay._record):
             method = method.with_old_rules
         try:
             if self._variadic is not None:

@@ -7,7 +7,7 @@ import functools
 import math
 import sys
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from datetime import timedelta
 from types import SimpleNamespace
@@ -32,6 +32,7 @@ from quorate.app.model.methods import Method, read
 from quorate.app.model.retry import backoff, mark_retried
 from quorate.app.state.view import StateView
 from quorate.app.values.codec import Codec
+from quorate.app.workflows.journal import old_rules
 from quorate.app.workflows.journal.records import StartOptions, WorkflowStatus, restore_error
 from quorate.app.workflows.operations.answers import HOLD_SECONDS
 from quorate.app.workflows.outputs import Output, Retried, page_method, read_events
@@ -284,7 +285,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
             options = start_options(group=group, priority=priority, after=after, deadline=deadline)
         if isinstance(context, RunContext):
             limit = None if timeout is None else seconds
-            return context.replay.execute(self, input, options, limit, self._decode_result)  # type: ignore[arg-type]
+            return context.replay.execute(self, input, options, limit, self._result_decoder(context))  # type: ignore[arg-type]
         if seconds <= HOLD_SECONDS:
             start = self.start(input, group=group, priority=priority, after=after, deadline=deadline)
             requests = await_in_order(start, self._wait_for_result(seconds, (input,)))
@@ -394,7 +395,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
             return self.caller.call(reference, method, (output.name, after, seconds), {})
 
         def decode(data: bytes) -> Any:
-            return self._decode(data, program.outputs[output.name], f"an item of the output {output.name}")
+            role = f"an item of the output {output.name}"
+            return self._decode(data, program.outputs[output.name], role, may_lose_fields=True)
 
         return Listing(read_events(repr(self), fetch_page, after, decode))
 
@@ -421,7 +423,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         if isinstance(context, RunContext) and may_be_missing:
             raise InvalidArgument("run() cannot wait for a run that is missing: start that run, or wait for a signal")
         if isinstance(context, RunContext):
-            return context.replay.result(self, seconds, self._decode_result)  # type: ignore[arg-type, no-any-return]
+            return context.replay.result(self, seconds, self._result_decoder(context))  # type: ignore[arg-type, no-any-return]
         return self._wait_for_result(math.inf if seconds is None else seconds, None, may_be_missing)
 
     def _refuse_own_queue(self, context: StepContext) -> None:
@@ -435,11 +437,15 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
             )
             raise mark_retried(error, False)  # each attempt would end in the same way
 
+    def _result_decoder(self, parent: RunContext) -> Callable[[bytes], Any]:
+        is_old = old_rules.accepts_lossy_values(parent.replay._record)
+        return lambda data: self._decode(data, self._program.result_type, "the result", is_old)
+
     def _decode_result(self, data: bytes) -> Any:
         return self._decode(data, self._program.result_type, "the result")
 
-    def _decode(self, data: bytes, type: Any, role: str) -> Any:
-        return self._program.decode(data, type, role)
+    def _decode(self, data: bytes, type: Any, role: str, may_lose_fields: bool = False) -> Any:
+        return self._program.decode(data, type, role, may_lose_fields)
 
     async def _check_same_run(self, answer: JournalEntry, identity: str | None, input: Any) -> None:
         """Raise NoSuchRun if ``answer`` comes from a newer run that has reused the id.

@@ -11,6 +11,7 @@ format  release      what differs
 3 to 5  0.3 to 0.5   A repeated ``result()`` does not ask again. Only ``q.Canceled`` waits for an SQL transaction.
 3 to 7  0.3 to 0.10  ``except Exception`` catches a cancel. No cancel reaches the child of an ``execute()``.
 3 to 7  0.3 to 0.10  The arguments of steps and calls may lose fields, and need not meet their constraints.
+3 to 7  0.3 to 0.10  In an input, a signal or a result, a field that seems to be renamed gets its default.
 ======  ===========  ==============================================================================================
 
 A later release wrote these formats too, until the app was finalized.
@@ -28,7 +29,7 @@ from quorate.app.core.asyncio_internals import awaited_by, coroutines_of, was_ga
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 
 __all__ = [
-    "ChildCancel", "TaskCancel", "accepts_lossy_arguments", "await_until_next_cancel", "cancel_awaits",
+    "ChildCancel", "TaskCancel", "accepts_lossy_values", "await_until_next_cancel", "cancel_awaits",
     "cancels_only_awaits", "detaches_children", "ends_without_clean_up", "has_catchable_cancel", "keeps_first_result",
     "leaves_transactions", "map_with_gather", "may_hide_attempts",
 ]  # fmt: skip
@@ -154,6 +155,9 @@ def detaches_children(record: RunRecord) -> bool:
     return record.format < 8
 
 
-def accepts_lossy_arguments(record: RunRecord) -> bool:
-    """Return whether a run may pass on what is refused now: a subclass with more fields, or a broken constraint."""
+def accepts_lossy_values(record: RunRecord) -> bool:
+    """Return whether a run accepts what is refused now.
+
+    It may pass on a subclass with more fields or a broken constraint, and read a value whose field seems to be renamed.
+    """
     return record.format < 8

@@ -30,6 +30,7 @@ from quorate.app.model.retry import Retry
 from quorate.app.runtime._stacks import FrameCopy
 from quorate.app.state.runs import RunFields
 from quorate.app.values.checks import Strictness
+from quorate.app.values.codec import Decoder
 from quorate.app.values.forwarding import with_forwarded_flags
 from quorate.app.values.hidden import conceal_error, needs_concealing
 from quorate.app.values.shapes import Shapes
@@ -254,9 +255,10 @@ class Program:
             raise self._type_mismatch(type, role, mismatch)
         return data
 
-    def decode(self, data: bytes | msgspec.Raw, type: Any, role: str) -> Any:
-        """Decode an input, a result or a signal. Raises InvalidArgument."""
-        decode = self._decode_input if type is self.input_type else self.extensions.codec.decoder_for(type).decode
+    def decode(self, data: bytes | msgspec.Raw, type: Any, role: str, may_lose_fields: bool = False) -> Any:
+        """Decode an input, a result or a signal. Raises InvalidArgument, also for a field that seems to be renamed."""
+        decoder = self._input_decoder if type is self.input_type else self.extensions.codec.decoder_for(type)
+        decode = decoder.decode_unchecked if may_lose_fields else decoder.decode
         try:
             try:
                 return decode(data)  # fast path
@@ -267,8 +269,8 @@ class Program:
             raise self._type_mismatch(type, role, error) from None
 
     @cached_property
-    def _decode_input(self) -> Callable[[bytes | msgspec.Raw], Any]:
-        return self.extensions.codec.decoder_for(self.input_type).decode
+    def _input_decoder(self) -> Decoder:
+        return self.extensions.codec.decoder_for(self.input_type)
 
     def _type_mismatch(self, type: Any, role: str, problem: object) -> InvalidArgument:
         return InvalidArgument(

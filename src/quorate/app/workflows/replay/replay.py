@@ -527,7 +527,7 @@ class Replay(BaseReplay):
     async def _run(self, data: bytes) -> None:
         program, instance = self.program, self.instance
         try:
-            input = program.decode(data, program.input_type, "the input")
+            input = program.decode(data, program.input_type, "the input", old_rules.accepts_lossy_values(self._record))
             instance.__init__()
             result = await (instance.run(input) if program.takes_input else instance.run())
             if self.is_unloaded:
@@ -674,7 +674,7 @@ class Replay(BaseReplay):
     ) -> Step:
         """Build a step with its encoded arguments. Make the run stuck if they cannot be encoded and decoded."""
         step = Step(kind, name, self.line(), None)
-        step.method = method = method.with_old_rules if old_rules.accepts_lossy_arguments(self._record) else method
+        step.method = method = method.with_old_rules if old_rules.accepts_lossy_values(self._record) else method
         try:
             step.arguments = method.encode_arguments(arguments, named)
             method.decode_arguments(step.arguments)
@@ -740,7 +740,10 @@ class Replay(BaseReplay):
         program = self.program
         if name not in program.signals:
             self.refuse(f"{name!r} is not a signal of {program.name}: declare it in the class")
-        step = Step("signal", f"signal {name}", self.line(), lambda data: program.decode(data, type, "the signal"))
+        is_old = old_rules.accepts_lossy_values(self._record)
+        step = Step(
+            "signal", f"signal {name}", self.line(), lambda data: program.decode(data, type, "the signal", is_old)
+        )
         step.source = name
         return self._wait(self._number(step), seconds)
 
