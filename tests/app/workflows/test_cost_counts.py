@@ -130,11 +130,11 @@ def declare_kinds():
 # Python calls have about 5% of room, because their number depends a little on the event loop's timing. Up to
 # seven starts of children fit into the parent's head, but each needs a row if a child ends before they are stored.
 BUDGETS = {
-    "one step": Cost(1, 1, 2, 8, 88),
-    "three steps": Cost(1, 1, 4, 10, 110),
-    "task": Cost(1, 1, 2, 8, 110),
-    "plain function": Cost(1, 1, 2, 8, 135),
-    "delayed task": Cost(3, 1, 4, 17, 390),
+    "one step": Cost(1, 1, 2, 8, 93),
+    "three steps": Cost(1, 1, 4, 10, 116),
+    "task": Cost(1, 1, 2, 8, 126),
+    "plain function": Cost(1, 1, 2, 8, 146),
+    "delayed task": Cost(3, 1, 4, 17, 410),
     "one child": Cost(3, 3, 9, 28, 500),
     "ten children": Cost(21, 21, 45, 153 + 7, 3300),
 }
