@@ -25,7 +25,7 @@ from __future__ import annotations
 import contextlib
 import copy
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, Self, cast
 
 __all__ = [
     "AccessDenied",
@@ -277,9 +277,9 @@ class Canceled(BaseException):
     Anywhere else it is a :class:`RunCanceled`, and so is the result of ``Canceled(text)``.
     """
 
-    def __new__(cls, *arguments: object) -> Any:
+    def __new__(cls, *arguments: object) -> Self:
         """Choose the subclass, as ``OSError`` does."""
-        return super().__new__(RunCanceled if cls is Canceled else cls, *arguments)
+        return cast("Self", super().__new__(RunCanceled if cls is Canceled else cls, *arguments))
 
 
 class RunCanceled(Canceled, QuorateError):
