@@ -9,6 +9,7 @@ The *shared follower* is the process that runs a node with `shared=True`.
 from __future__ import annotations
 
 import argparse
+import importlib.util
 import json
 import shutil
 import statistics
@@ -160,8 +161,8 @@ def parse_options() -> argparse.Namespace:
     ]
     if not options.calls:
         parser.error(f"no call matches {options.only}: the titles are {', '.join(calls.CALLS)}")
-    if not (options.caller or options.no_redis or shutil.which("redis-server")):
-        parser.error("cannot find redis-server: install it, or pass --no-redis")
+    if not (options.caller or options.no_redis or (shutil.which("redis-server") and importlib.util.find_spec("redis"))):
+        parser.error("cannot find redis-server and the package redis: install both, or pass --no-redis")
     return options
 
 
