@@ -20,7 +20,7 @@ assert Path(quorate.__file__).is_relative_to(sys.prefix), f"not the installed pa
 
 modules = {module.name for module in pkgutil.walk_packages(quorate.__path__, "quorate.")}
 modules.discard("quorate.testing.fixtures")  # for pytest, which loads it by itself
-modules -= {"quorate.values.annotations", "quorate.values.fidelity"}  # for quorate.app, which names its extra
+modules = {name for name in modules if not name.startswith("quorate.values.")}  # their users name the extra
 compiled = []
 for name in sorted(modules):
     try:

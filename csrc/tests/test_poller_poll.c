@@ -10,5 +10,8 @@
 #define poller_remove poll_remove
 #define poller_wait poll_wait
 #define poller_wake poll_wake
+#define poller_help poll_help
+#define poller_set_work poll_set_work
+#define poller_nudge poll_nudge
 #define clock_microseconds poll_clock
 #include "test_poller.c"

@@ -126,12 +126,12 @@ def test_recovered_directory_shows_its_claim_before_its_first_step(fleet, monkey
 
 
 def test_waiting_call_on_an_embedded_node_names_the_recovery_and_can_be_repeated(fleet, monkeypatch):
-    def note_and_take_step(step):
+    def note_and_wait(step, seconds):
         waiting_threads.add(threading.current_thread())
-        return take_step(step)
+        return step.wait() if seconds is None else step.wait(seconds)
 
-    waiting_threads, take_step = set(), flow._take_step
-    monkeypatch.setattr(flow, "_take_step", note_and_take_step)
+    waiting_threads = set()
+    monkeypatch.setattr(flow, "wait_in_greenlet", note_and_wait)
     lose_majority(fleet)
     with fleet.nodes["a"].client() as client:
         waiting = ThreadCall(lambda: client.lock("job").acquire(timeout=600))

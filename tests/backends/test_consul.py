@@ -187,7 +187,7 @@ def test_reserved_key_is_explained(client, other):
     end_from_outside(session._client_session._session)
     with client.session() as next_session, pytest.raises(NotHappened, match="stays reserved for one lease"):
         next_session._client_session.submit(
-            op.put("slot", b"").command(client._core.prefix, session=1, owned=True), PATIENCE
+            op.put("slot", b"").command(client._core.prefix, session=1), PATIENCE
         ).wait()
 
 

@@ -139,7 +139,7 @@ def test_wait_for_a_database_ends_with_its_error(program: Path, cluster: Process
 def test_ttl_reaches_the_worker_of_a_supervisor() -> None:
     def parse(words: list[str]) -> WorkerSettings:
         options = run.make_context("run", words).params
-        del options["reload"], options["with_console"]
+        del options["reload"], options["with_console"], options["up"]
         return apply_options(**options | {"parent": None})
 
     command = worker_command(parse(["shop:app", "--ttl=1m", "--wait=inf", "--url=unix:/nowhere"]))

@@ -132,7 +132,7 @@ def test_schedules_made_at_run_time_are_listed(post):
     for name in (MARKUP, "weekly"):
         post.running.call(post.schedules.set(name, q.Cron("0 7 * * 1"), post.letter, "anna", SecretStr(SECRET)))
     response = post.http.get("/jobs")
-    assert f'{MARKUP} letter to="anna", key="**********" ' in words(response)
+    assert f'{MARKUP} letter "anna", "**********" ' in words(response)
     assert (MARKUP in response.text, SECRET in response.text) == (False, False)
     assert MARKUP not in (found := words(post.http.get("/jobs?search=week")))
     assert "weekly letter" in found

@@ -61,7 +61,8 @@ def costs_of_a_change(type, key, count):
 
 @pytest.mark.parametrize(("type", "key"), [(None, b"%d"), (dict[str, int], b"%d"), (dict[str, Plan], b"%d/rate")])
 def test_change_costs_the_same_in_a_large_dictionary(type, key):
-    (few_calls, few_bytes), (calls, peak_bytes) = (costs_of_a_change(type, key, count) for count in (10, 2000))
+    few_calls, few_bytes = costs_of_a_change(type, key, 10)
+    calls, peak_bytes = min(costs_of_a_change(type, key, 2000) for _ in range(3))  # other threads allocate too
     assert calls <= few_calls
     assert peak_bytes < few_bytes + 10_000
 

@@ -62,9 +62,9 @@ def test_idle_workers_keep_two_connections_and_callers_and_the_relay_one(postgre
             for name in "abc":
                 app, _ = make_app()
                 shop, settings = app.database("shop"), {"search_path": role_of(alone)}
-                pool = asyncpg.create_pool(alone.partition("?")[0], min_size=0, max_size=1, server_settings=settings)
+                sizes = {"min_size": 0, "max_size": 1, "max_inactive_connection_lifetime": 1}
+                pool = asyncpg.create_pool(alone.partition("?")[0], server_settings=settings, **sizes)
                 await shop.create_tables(await stack.enter_async_context(pool))
-                await (await pool.acquire()).close()
                 starts.append(app.run(alone, name=name, ttl=PATIENCE, provide={"shop": pool}))
             for start in starts:
                 await stack.enter_async_context(start)

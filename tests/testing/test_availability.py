@@ -21,10 +21,10 @@ def outage_ms(cluster: SimCluster, old: int, begin: int | None = None) -> float:
     raise AssertionError("no new leader in ten seconds")
 
 
-def outages(fault: str) -> list[float]:
+def outages(fault: str, seeds: range = SEEDS) -> list[float]:
     """Return the outage for each seed, sorted."""
     durations = []
-    for seed in SEEDS:
+    for seed in seeds:
         cluster = SimCluster(nodes=3, seed=seed, profile="calm")
         cluster.run(1)
         old = cluster.leader()
@@ -44,7 +44,7 @@ def outages(fault: str) -> list[float]:
 
 
 def test_a_killed_leader_is_replaced_in_tens_of_milliseconds() -> None:
-    durations = outages("kill")
+    durations = outages("kill", range(1, 31))  # a quarter of the first votes split, so a median needs many seeds
     assert durations[len(durations) // 2] <= 30
     assert durations[-3] <= 100, "even if the vote splits at first"
     assert durations[-1] <= 400, "even if it splits twice"

@@ -54,7 +54,7 @@ def test_task_runs_in_the_calling_thread_with_the_arguments_that_a_worker_would_
         note.enqueue(str(id), (Decimal("1.5"),))
         with pytest.raises(InvalidArgument, match=r"note\.enqueue\(\)"):
             note.enqueue(17)
-    assert log == [(id, ["1.5"], threading.current_thread())]
+    assert log == [(id, [Decimal("1.5")], threading.current_thread())]
     with pytest.raises(ConfigError, match="without a URL"):
         note.enqueue(id)
 

@@ -12,7 +12,7 @@ from app.support.fault_rig import PATIENCE
 from quorate import CallFailed, NoSuchRun
 from quorate.testing import run_app
 
-pytestmark = pytest.mark.portable
+pytestmark = [pytest.mark.portable, pytest.mark.own_store]
 
 DAY = 86_400
 

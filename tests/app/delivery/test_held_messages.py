@@ -14,7 +14,7 @@ from quorate.app.admin.requests import Settle
 from quorate.app.admin.state import Inspector, address_of
 from quorate.testing import run_app
 
-pytestmark = pytest.mark.portable
+pytestmark = [pytest.mark.portable, pytest.mark.own_store]
 
 HOUR = 3600
 

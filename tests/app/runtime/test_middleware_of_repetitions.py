@@ -11,7 +11,7 @@ from app.support.fault_rig import PATIENCE, until
 from quorate import CallFailed, InvalidArgument
 from quorate.testing import run_app
 
-pytestmark = pytest.mark.portable
+pytestmark = [pytest.mark.portable, pytest.mark.own_store]
 
 
 class Forbidden(Exception):
