@@ -33,8 +33,18 @@ def canceled(*statements):
             canceled(Node("try", [Node("signal")], [], catches="all"), Node("step")),
             Edit(REPLAY, "TaskCancel if old_rules.has_catchable_cancel(self._record)", "TaskCancel if True"),
         ),
+        (
+            canceled(Node("background", [Node("finally", [Node("signal")], [CHILD])]), Node("signal")),
+            Edit("quorate.app.workflows.replay.clean_up", "task.on_cancel is not None", "False"),
+        ),
     ],
-    ids=["child goes on", "compensation does not wait", "clean-up does not wait", "except Exception catches a cancel"],
+    ids=[
+        "child goes on",
+        "compensation does not wait",
+        "clean-up does not wait",
+        "except Exception catches a cancel",
+        "child of a clean-up is canceled",
+    ],
 )
 def test_judges_see_a_cancel_without_its_effect(story, edit):
     assert broken_laws(story) == set()

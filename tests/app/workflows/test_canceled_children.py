@@ -308,3 +308,37 @@ async def test_cancel_of_a_child_is_an_ordinary_error_of_its_parent():
         run = await world.run(script)
         await world.Flow.at("child").cancel()
         assert await outcome(run) is True
+
+
+@in_event_loop
+async def test_clean_up_may_execute_a_task(caplog):
+    async def hold(self):
+        try:
+            await self.go.wait()
+        finally:
+            await world.task.at(after=60).execute("release")
+
+    async def in_background(self):
+        self.holder = asyncio.create_task(hold(self))
+        await self.sleep(DAY)
+
+    async with shop() as world:
+        for name, body in {
+            "canceled": hold,
+            "canceled in the background": in_background,
+            "failed": lambda self: asyncio.gather(hold(self), self.do("decline")),
+        }.items():
+
+            async def script(self, input, body=body):
+                self.on_failure(self.do, "refund")
+                await body(self)
+
+            world.log.clear()
+            run = await world.start(script, name)
+            await world.rig.settle()
+            if name != "failed":
+                await run.cancel()
+            await world.rig.clock.advance(61)
+            await outcome(run)
+            assert [line for line in world.log if line != "decline"] == ["release", "refund"], name
+    assert "waits" not in caplog.text

@@ -354,12 +354,13 @@ class Model:
     def _needs_final_cancel(self, task):
         """Return whether an asyncio task has to be canceled now that ``run()`` has ended.
 
-        A task that is cleaning up after an earlier cancel is canceled only if it waits without a timeout. Any other
-        task is canceled once after ``run()`` has ended, and again whenever it begins a new wait after that.
+        A task that is cleaning up after an earlier cancel is canceled only if it waits without a timeout, outside
+        of an ``execute()``. Any other task is canceled once after ``run()`` has ended, and again whenever it begins a
+        new wait after that.
         """
         waits = [operation for operation in self.waiting if operation.task is task and operation.kind in WAITS]
         if task.is_cleaning_up:
-            return bool(waits) and all(operation.seconds is None for operation in waits)
+            return bool(waits) and task.execution is None and all(operation.seconds is None for operation in waits)
         return not task.has_had_final_cancel or any(
             operation.kind != "timer" or operation.future is task._fut_waiter for operation in waits
         )

@@ -3,7 +3,7 @@
 Normally each task is canceled once, and the run then waits for it. The details depend on what the task is doing:
 
 * A task that is cleaning up after an earlier cancel is left alone, unless it waits without a timeout for a signal or a
-  child run.
+  child run. The child of an ``execute()`` counts as a step here, because a cancel would undo the clean-up's work.
 * Any other task is canceled. That includes a task that has caught an earlier cancel and continued.
 * A task that also catches this last cancel and continues may still await steps. But it is canceled again whenever it
   sleeps, or waits for a signal or a child run.
@@ -83,13 +83,19 @@ class CleanUp:
                 return
             elif tasks := [task for task in self._take_tasks_to_check() if self._must_cancel(task)]:
                 self._cancel(tasks)
-            elif self._steps or any(wait.until is not None for wait in self._waits.values()):
+            elif self._expects_outcome():
                 return
             else:  # the tasks wait for a queue, an event or each other, so no outcome will wake them
                 tasks = self._other_live_tasks(self._loop.tasks)
                 self._warn(_NO_TIMEOUT_WARNING, tasks[-1])
                 self._cancel(tasks)
             self._loop.drain()
+
+    def _expects_outcome(self) -> bool:
+        """Return whether a step, a timeout or the child of an ``execute()`` will wake a task."""
+        if self._steps or any(wait.until is not None for wait in self._waits.values()):
+            return True
+        return any(map(_executes_child, self._loop.tasks))
 
     def _note_resumed(self, task: asyncio.Task[Any], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
         self._resumed_tasks[task] = None
@@ -115,7 +121,7 @@ class CleanUp:
             return True
         if wait is None or wait.future is not task.awaited:
             return False
-        if is_cleaning_up and (wait.until is not None or _has_timeout(task)):
+        if is_cleaning_up and (wait.until is not None or _executes_child(task) or _has_timeout(task)):
             return False
         self._warn(_NO_TIMEOUT_WARNING if is_cleaning_up else _WAITS_AGAIN_WARNING, task)
         return True
@@ -165,6 +171,11 @@ def _is_cleaning_up(task: RunTask) -> bool:
 def _is_gathered(task: RunTask) -> bool:
     """Return whether a task was passed to ``asyncio.gather()`` or ``asyncio.wait()``, judging by its callbacks."""
     return any(getattr(callback, "__module__", "") == "asyncio.tasks" for callback, _ in task._callbacks or ())
+
+
+def _executes_child(task: asyncio.Task[Any]) -> bool:
+    """Return whether a task is in an ``execute()`` whose child would be canceled with it."""
+    return isinstance(task, RunTask) and task.on_cancel is not None
 
 
 def _has_timeout(task: asyncio.Task[Any] | None) -> bool:

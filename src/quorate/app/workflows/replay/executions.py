@@ -109,6 +109,10 @@ class Executions:
         for child in list(self.ending.values()):
             await child.ended.wait()
 
+    def has_started(self, key: str) -> bool:
+        """Return whether the call with this key is the start of an ``execute()``."""
+        return key in self._children
+
     def open_keys(self) -> tuple[str, ...]:
         """Return the keys of the starts whose children may be running."""
         return tuple(key for key, child in self._children.items() if self._is_open(child))

@@ -835,7 +835,8 @@ class Replay(BaseReplay):
         is_cleaning_up = self.loop.is_cleaning_up()
         if step.kind in WAITS:
             may_wait = self._cancellation is None or (not self.ends_without_clean_up and step.until is not None)
-            if not (self.is_ending or (is_cleaning_up and may_wait)):
+            is_execution = self._executions is not None and self._executions.has_started(step.source)
+            if not (self.is_ending or (is_cleaning_up and (may_wait or is_execution))):
                 self._warn_of_ignored_cancel("waits again", step.line)
         elif is_cleaning_up and isinstance(self._cancellation, Cancellation):
             self._cancellation.add_clean_up(step.future)
@@ -863,7 +864,7 @@ class Replay(BaseReplay):
         if step is None:
             self.stop(
                 f"on_failure() cannot undo anything with {method!r}: pass a @q.step or an idempotent method without "
-                "calling it, as in self.on_failure(self.refund, cents)"
+                "calling it, as in self.on_failure(self.refund, cents). For a task or a workflow, pass its start"
             )
         if len(self._compensations) >= self.steps_max:
             self.stop(f"a run has at most {self.steps_max:,} compensations: call self.restart() before that")
