@@ -10,6 +10,7 @@
 #include <limits.h>
 #include <poll.h>
 #include <pthread.h>
+#include <signal.h>
 #include <stdlib.h>
 #include <time.h>
 #include <unistd.h>
@@ -331,6 +332,12 @@ void poller_set_work(poller *poller, poller_work work, void *context) {
     poller->context = context;
 }
 
+/* A write of TLS to a dead peer raises SIGPIPE. Python ignores that, but a script may restore the default. */
+static int would_sigpipe_kill(void) {
+    struct sigaction action;
+    return sigaction(SIGPIPE, NULL, &action) || action.sa_handler == SIG_DFL;
+}
+
 void poller_nudge(poller *poller) {
-    if (!poller->work || !poller_help(poller, poller->work, poller->context)) poller_wake(poller);
+    if (!poller->work || would_sigpipe_kill() || !poller_help(poller, poller->work, poller->context)) poller_wake(poller);
 }

@@ -61,7 +61,8 @@ int poller_help(poller *poller, poller_work work, void *context);
 /* Set the work that poller_nudge does, before other threads use the poller. */
 void poller_set_work(poller *poller, poller_work work, void *context);
 
-/* Like poller_wake, but first try to help with the work that was set. Not for signal handlers. */
+/* Like poller_wake, but first try to help with the work that was set, unless SIGPIPE would end the process. Not for
+ * signal handlers. */
 void poller_nudge(poller *poller);
 
 /* Return the microseconds of a clock that never goes back. Where the system allows it, the clock continues while the

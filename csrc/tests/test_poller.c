@@ -2,6 +2,7 @@
  * deadlines, and wake-ups from another thread. */
 #include <errno.h>
 #include <pthread.h>
+#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/socket.h>
@@ -51,9 +52,24 @@ static void test_help(void) {
     }
     work[1] = 0;
     poller_set_work(poller, count_and_return, work);
+    signal(SIGPIPE, SIG_IGN);
     poller_nudge(poller);
     CHECK(pthread_join(thread, NULL) == 0); /* hangs if the wake-up is lost */
     CHECK(work[0] == (poller_name()[0] == 'e' ? 3 : 0));
+    poller_free(poller);
+}
+
+/* The work may write to a peer that has died, and only the loop's own thread blocks SIGPIPE. */
+static void test_nudge_only_wakes_if_sigpipe_would_kill(void) {
+    poller *poller = poller_new(1);
+    uint64_t probes[2] = {0, UINT64_MAX}, work[2] = {0, 0};
+    pthread_t thread;
+    poller_set_work(poller, count_and_return, work);
+    signal(SIGPIPE, SIG_DFL);
+    CHECK(pthread_create(&thread, NULL, wait_forever, poller) == 0);
+    while (poller_name()[0] == 'e' && !poller_help(poller, count_and_return, probes)) usleep(100);
+    poller_nudge(poller);
+    CHECK(pthread_join(thread, NULL) == 0 && work[0] == 0);
     poller_free(poller);
 }
 
@@ -91,6 +107,7 @@ int main(void) {
     int a[2], b[2], c[2];
     char text[8];
     test_help();
+    test_nudge_only_wakes_if_sigpipe_would_kill();
     test_slow_helper_ends_the_help();
     CHECK(poller_new(0) == NULL && errno == EINVAL);
     poller *poller = poller_new(2);
