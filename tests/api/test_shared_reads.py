@@ -7,6 +7,7 @@ import warnings
 import pytest
 
 import quorate
+from quorate.testing.processes import reserve_port
 from recipes.waiting import until
 
 
@@ -58,3 +59,20 @@ def test_rows_stay_valid_in_a_forked_child(data_dir):
             finally:
                 os._exit(2)
         assert os.waitpid(child, 0)[1] == 0
+
+
+def test_first_local_read_of_a_forked_child_needs_no_majority(data_dir):
+    with reserve_port() as first, reserve_port() as second:
+        members = {name: f"127.0.0.1:{port.getsockname()[1]}" for name, port in (("a", first), ("b", second))}
+        with quorate.Node("a", members=members, data_dir=f"{data_dir}/a", shared=True) as node, node.client() as client:
+            with quorate.Node("b", members=members, data_dir=f"{data_dir}/b"):
+                client.put("k", b"value", timeout=30)
+                until(lambda: client._core.backend.copy())
+            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+                child = os.fork()
+            if child == 0:
+                try:
+                    os._exit(client.get("k", consistency="local", timeout=10).value != b"value")
+                finally:
+                    os._exit(2)
+            assert os.waitpid(child, 0)[1] == 0

@@ -28,6 +28,11 @@ class SharedBackend(RemoteBackend):
         self._copy: CopyingReader | None = None  # that was read directly, until the socket's reads have caught up
         super().__init__(connect)
 
+    def begin_in_child(self) -> None:
+        """See :class:`RemoteBackend`. The child reads through the socket from the start, also during an outage."""
+        self._copy = None
+        super().begin_in_child()
+
     def copy(self) -> Copy | None:
         """See :class:`~quorate.client.backend.Backend`."""
         run, native, copy = self._node._run, self._native, self._copy
