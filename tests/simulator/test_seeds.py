@@ -12,19 +12,38 @@ from simulator.bugs.old_bugs import OLD_BUGS
 from simulator.generating.generator import generate
 from simulator.playing.play import judge
 from simulator.searching import search, selection
+from simulator.searching.shrinking import shrink
+from simulator.stories.story import Event, Story
 from simulator.subjects import hosting
 
 PARTS = 10
 """The number of tests among which the seeds are divided."""
+SHRINK_ATTEMPTS_MAX = 50
+"""How many smaller stories a failing test plays. Each takes up to a few seconds, and a full shrink needs hundreds."""
 TESTS = Path(__file__).parents[1]
 
 
-@pytest.mark.timeout(1800)  # shrinking a failure plays hundreds of stories
+@pytest.mark.timeout(1800)  # a part of the nightly seeds has about a hundred stories
 @pytest.mark.parametrize("part", range(PARTS))
 @pytest.mark.parametrize("seeds", [selection.gate_seeds, pytest.param(selection.nightly_seeds, marks=pytest.mark.slow)])
 def test_stories_keep_the_laws(seeds, part):
     if failure := search.first_failure(seeds()[part::PARTS]):
-        pytest.fail(search.describe_failure(*failure), pytrace=False)
+        seed, violation = failure
+        attempts_max = 0 if violation.rule == search.END_RULE else SHRINK_ATTEMPTS_MAX  # each hang takes minutes
+        pytest.fail(search.describe_failure(seed, violation, attempts_max=attempts_max), pytrace=False)
+
+
+@pytest.mark.parametrize("attempts_max", [0, 3])
+def test_shrinking_ends_after_its_attempts_with_the_smallest_failing_story(attempts_max):
+    story, played = Story({}, [Event(at, "reset") for at in range(100)]), []
+
+    def still_fails(candidate):
+        played.append(candidate)
+        return len(played) < 3
+
+    shrunk = shrink(story, still_fails, attempts_max)
+    assert len(played) == attempts_max
+    assert shrunk is (played[1] if played else story)
 
 
 def test_each_seed_is_played_once():

@@ -1,14 +1,20 @@
 """Shrinks a failing test case (a story) by removing parts of it for as long as it still fails in the same way."""
 
+import math
+
 from simulator.stories.story import Event, Node, Story
 
 
-def shrink(story, still_fails):
-    """Return a failing story from which nothing more can be removed. ``still_fails`` tests a candidate."""
-    has_shrunk = True
+def shrink(story, still_fails, attempts_max=math.inf):
+    """Return a failing story from which nothing more can be removed, or the smallest one after ``attempts_max``.
+
+    Each attempt is a call of ``still_fails``, which tests a candidate.
+    """
+    has_shrunk, attempts = True, 0
     while has_shrunk:
         has_shrunk, candidate_index = False, 0
-        while (candidate := _nth(_smaller_stories(story), candidate_index)) is not None:
+        while attempts < attempts_max and (candidate := _nth(_smaller_stories(story), candidate_index)) is not None:
+            attempts += 1
             if still_fails(candidate):
                 # Keep the index. The part just removed is no longer a candidate, so the next part has its index.
                 story, has_shrunk = candidate, True
