@@ -11,8 +11,9 @@ from simulator.subjects import stalls
 from simulator.test_schedules import BUGS as SCHEDULE_BUGS
 
 EDITS = {mutation.name: mutation.edits for mutation in OLD_BUGS}
-IS_LATE = f"time.monotonic() > {BOOT_TIME + 10}"
+IS_LATE = f"__import__('time').monotonic() > {BOOT_TIME + 10}"
 IGNORED_PAUSE = [Edit("quorate.app.limits.server", "0.0 if seconds is None else max(", "0.0 if True else max(")]
+CHOICE = "quorate.app.tasks.dispatch.choice"
 MEMBERSHIP = "quorate.app.placement.membership"
 START = Event(0, "start", run="A/r1")
 
@@ -36,6 +37,14 @@ CASES = {
     "a stalled worker stops no queue": (
         EDITS["roster-ignores-stall-marks"],
         stalls.build_story([Event(1, "reset"), Event(9, "pause", worker="dispatcher", seconds=4), *starts(9.1)]),
+    ),
+    "within a group, the task that was due first goes first; after an overdue ping": (
+        [Edit(CHOICE, "row := lane.rows[0]", f"row := lane.rows[-1 if {IS_LATE} else 0]")],
+        Story(
+            {"T": Node("task", [Node("step", seconds=1)], slots=2)},
+            [Event(at, "start", run=f"T/r{at + number}") for at in (0, 12) for number in range(12)],
+            seed=13, workers=2, latency=0.03, seconds=13, queues={"concurrency": 1},
+        ),
     ),
     "no attempt begins before its pause has passed": (
         EDITS["retry-has-no-pause"],
@@ -63,7 +72,7 @@ CASES = {
             accounts={"pipeline": True}, seconds=2,
         ),
     ),
-    "an acknowledged pause holds, after a request has failed": (
+    "an acknowledged pause holds; after a request has failed": (
         IGNORED_PAUSE,
         story(
             [Node("step", limit=True)], Event(0, "outage", seconds=40), Event(0.1, "resume_limit", limit="pool"),
@@ -90,12 +99,12 @@ CASES = {
         ),
     ),
 }  # fmt: skip
-"""For each rule, and a remark after a comma: the edits that break it, and a story."""
+"""For each rule, and a remark after a semicolon: the edits that break it, and a story."""
 
 
 @pytest.mark.parametrize("case", CASES)
 def test_cause_at_another_time_hides_no_bug(case):
-    (edits, story), rule = CASES[case], case.partition(",")[0]
+    (edits, story), rule = CASES[case], case.partition(";")[0]
     assert not judge(story).violations
     with applied(Mutation(rule, rule, "", tuple(edits))):
         assert rule in {violation.rule for violation in judge(story).violations}

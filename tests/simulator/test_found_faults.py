@@ -409,6 +409,15 @@ STORIES = {
         seed=1315, workers=3, store="database", latency=0.01, gate={"concurrency": 1, "until": 2},
         queues={"concurrency": 1},
     ),
+    "the judge forgets that a slow network can make a ping to an owner overdue": Story(
+        {"T": Node("task", [Node("step", seconds=1)], slots=2)},
+        [Event(0, "start", run=f"T/r{number}") for number in range(12)],
+        seed=13, workers=2, latency=0.03, seconds=2, queues={"concurrency": 1},
+    ),
+    "the judge forgets that the first ping of a worker may wait for the write of its token": Story(
+        {"T": Node("task", []), "U": Node("task", [], slots=2)},
+        [], seed=534, workers=2, commit_latency=0.25, latency=0.01, seconds=1,
+    ),
 }  # fmt: skip
 
 

@@ -191,6 +191,8 @@ def _check_order(judge, wait, executions):
             continue
         if other.task != wait.task and "concurrency" in judge.program.steps[wait.task]:
             continue
+        if blame.has_owner_seemed_stalled(judge.stage, wait.history, begin, other.since):
+            continue
         text, first, second = f"{other.history.name} has overtaken {wait.history.name}", wait.record, other.record
         if first.priority > second.priority:
             yield Violation("order", "higher priorities go first", text)

@@ -14,10 +14,9 @@ from simulator.subjects.stalls import MARK_KNOB
 
 LAW = "stalls"
 MARK_SECONDS = 30.0
-PING_SECONDS = 0.18
-"""After this time a ping is overdue, also if a slow network is the only reason."""
-SLOW_STAMP_SECONDS = 0.5
-"""The first ping to a worker has a second. It waits for the write of a stamp, and for several round trips."""
+SLOW_PROOF_SECONDS = 0.5
+"""The first ping to a worker has a second. It waits for several round trips, and may wait for the write of a proof: the
+receiver's stamp, or the sender's token if the receiver's table does not show the sender yet."""
 NOTICE_SECONDS = 0.8
 """The time to notice that the dispatcher has stalled, and then the same of an owner."""
 RETENTION_SECONDS_MIN = 60.0
@@ -50,15 +49,19 @@ def _check_mark(judge, mark):
 def _has_cause(judge, mark):
     """Return whether a ping can have been overdue when the author decided on a mark."""
     stage, begin = judge.stage, mark.sent_at - NOTICE_SECONDS - queues.hand_out_seconds(judge.story)
-    ways = (mark.author, mark.worker), (mark.worker, mark.author)
     return (
         any(_may_cause(fault, mark) for fault in blame.faults_between(stage, begin, mark.since))
-        or sum(stage.network.longest_delay(*way, begin, mark.since) for way in ways) >= PING_SECONDS
+        or blame.is_network_slow(stage, mark.author, mark.worker, begin, mark.since)
         or stage.had_change_of_workers(mark.sent_at, mark.since)
-        or any(
-            writer is mark.worker and until - since >= SLOW_STAMP_SECONDS and begin <= until and since <= mark.sent_at
-            for writer, since, until in stage.cluster.stamp_writes
-        )
+        or _has_slow_write(stage.cluster.stamp_writes, mark.worker, begin, mark.sent_at)
+        or _has_slow_write(stage.cluster.token_writes, mark.author, begin, mark.sent_at)
+    )
+
+
+def _has_slow_write(writes, worker, begin, end):
+    return any(
+        writer is worker and until - since >= SLOW_PROOF_SECONDS and begin <= until and since <= end
+        for writer, since, until in writes
     )
 
 

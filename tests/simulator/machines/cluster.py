@@ -68,6 +68,8 @@ class Cluster:
         self.row_deletion_times = []
         self.stamp_writes = []
         """For each stamp that a first connection has waited for: its writer, and when it was sent and stored."""
+        self.token_writes = []
+        """The same for the digests of tokens."""
         self.clients = []
         self.has_local_node = True
         self.outages = []
@@ -99,9 +101,10 @@ class Cluster:
         events = self._changes.collect(1 << 20)
         if rows := [row for event in events if (row := _decode_row(event))]:
             self._on_rows(rows, *self.sender)
-        if any(b"/stamps/" in event.name and event.kind is EventKind.PUT and any(event.value) for event in events):
-            writer, wall_time = self.sender
-            self.stamp_writes.append((writer, self.now - abs(writer.wall_time() - wall_time), self.now))
+        for folder, writes in ((b"/stamps/", self.stamp_writes), (b"/writers/", self.token_writes)):
+            if any(folder in event.name and event.kind is EventKind.PUT and any(event.value) for event in events):
+                writer, wall_time = self.sender
+                writes.append((writer, self.now - abs(writer.wall_time() - wall_time), self.now))
         placement_events = [event for event in events if b"/live/" in event.name]
         incoming_events = [event for event in events if b"/incoming/" in event.name]
         for event in incoming_events:

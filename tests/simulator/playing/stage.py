@@ -11,6 +11,7 @@ import math
 import quorate.app as q
 from quorate.app.admin.connection import open_admin
 from quorate.app.state.key import KeyState
+from quorate.app.tasks.dispatch.pings import Pings
 from quorate.app.tasks.dispatch.roster import Roster
 from quorate.app.workflows.replay.program import StepPolicy
 from quorate.errors import QuorateError
@@ -126,6 +127,7 @@ class Stage:
         self.drains = []
         self.store_errors = _record_store_errors(world)
         self.dispatchers = _record_dispatchers(world)
+        self.pings = _record_pings(world)
         StepPolicy.may_end_late = property(self._acts_as_plain)  # see policies.py
         self.clocks_set_at = []
         """The true times at which a clock has jumped."""
@@ -389,6 +391,19 @@ def _record_dispatchers(world):
 
     Roster.dispatcher_of = note_choice
     return dispatchers
+
+
+def _record_pings(world):
+    """Return a dict that gets, for the name of each worker, who has pinged it, and from when until when."""
+    pings, ping = collections.defaultdict(list), Pings._ping
+
+    async def note_ping(self, worker):
+        sender, since = world.current, world.now
+        await ping(self, worker)
+        pings[worker].append((sender, since, world.now))
+
+    Pings._ping = note_ping
+    return pings
 
 
 def _capture_logs(witness):
