@@ -414,6 +414,11 @@ STORIES = {
         [Event(0, "start", run=f"T/r{number}") for number in range(12)],
         seed=13, workers=2, latency=0.03, seconds=2, queues={"concurrency": 1},
     ),
+    "the judge forgets that an overdue ping also lets a task with a limit be overtaken": Story(
+        {"T": Node("task", [Node("step", seconds=1, limit=True)], slots=2)},
+        [Event(0, "start", run=f"T/r{number}") for number in range(9)],
+        seed=241, workers=3, latency=0.03, seconds=2, queues={"concurrency": 2}, pool={"concurrency": 1},
+    ),
     "the judge forgets that the first ping of a worker may wait for the write of its token": Story(
         {"T": Node("task", []), "U": Node("task", [], slots=2)},
         [], seed=534, workers=2, commit_latency=0.25, latency=0.01, seconds=1,

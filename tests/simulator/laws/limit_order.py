@@ -72,6 +72,8 @@ def _has_passed(judge, other, wait, executions):
         return False
     if _is_suspect(attempt) or _is_suspect(other) or not _is_calm(judge, (attempt, other), begin, end):
         return False
+    if _is_task(judge, attempt) and blame.has_owner_seemed_stalled(judge.stage, attempt.history, begin, other.began):
+        return False
     group = _record_of(attempt).group
     if judge.uses_pool(attempt) and "per_group" in judge.story.pool and _record_of(other).group != group:
         holders = [one for one in permits.holders_of_pool(judge) if one.since <= end and one.until >= begin]
