@@ -60,11 +60,17 @@ def fingerprint(source, name="shop"):
         ("RANKS[self.tier]", "RANKS[self.note]", True), ('str = "silver"', 'str = "gold"', True),
         ("return 1", "return 2", False), ("\nRANKS =", "\n\n# a comment\nRANKS =", False), ("order", "row", False),
         ('note: str = ""', 'note: str = "-"\n    cents: int = 0', False),
+        ('GOLD = "gold"', 'GOLD = "gold"\n    IRON = "iron"', False),
     ],
 )  # fmt: skip
 def test_hash_covers_what_the_function_depends_on(old, new, matters):
     assert old in SOURCE
     assert (fingerprint(SOURCE.replace(old, new), "other_name") != fingerprint(SOURCE)) is matters
+
+
+def test_hash_covers_all_members_of_an_enum_that_is_used_as_a_whole():
+    source = SOURCE.replace("Tier.GOLD.value", "Tier.GOLD.value, *Tier")
+    assert fingerprint(source.replace('GOLD = "gold"', 'GOLD = "gold"\n    IRON = "iron"')) != fingerprint(source)
 
 
 def test_index_without_a_stored_hash_stays_complete():

@@ -10,6 +10,7 @@ import dis
 import enum
 import functools
 import hashlib
+import itertools
 import operator
 import re
 import sys
@@ -107,9 +108,21 @@ class _Reader:
             field.default for cls in self._records for field in fields_of(cls)
             if field.name in names and field.default is not NO_DEFAULT
         ]  # fmt: skip
-        values = [*map(function.__globals__.get, used), *cells, function.__defaults__, function.__kwdefaults__]
+        values = [_used_part(function.__globals__[name], name, steps, names) for name in used]
+        values += [*cells, function.__defaults__, function.__kwdefaults__]
         for value in (*values, *defaults, *self._records):
             yield from self.describe(value, names)
+
+
+def _used_part(value: Any, name: str, steps: list[dis.Instruction], names: frozenset[str]) -> Any:
+    """Return the value of a global. Of an enum that only supplies members by name, return just the named attributes."""
+    if not issubclass(type(value), enum.EnumType):
+        return value
+    uses = [use for step, use in itertools.pairwise(steps) if (step.opname, step.argval) == ("LOAD_GLOBAL", name)]
+    if not all(use.opname == "LOAD_ATTR" and use.argval in value.__members__ for use in uses):
+        return value
+    attributes = {**vars(value), **value.__members__}
+    return [attributes[key] for key in sorted(names & attributes.keys())]
 
 
 def _package_of(value: Any) -> str:
