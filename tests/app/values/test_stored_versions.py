@@ -66,7 +66,8 @@ def test_older_class_keeps_newer_fields_at_any_depth(kind):
         rewrite(stored, old_lot, lambda value: setattr(value.lines[0], "count", 7))
 
 
-def test_field_that_a_validator_has_moved_is_not_kept():
+@pytest.mark.parametrize("balance", [0, 5000])
+def test_field_that_a_validator_has_moved_is_not_kept(balance):
     class Account(BaseModel):
         cents: int = 0
 
@@ -75,8 +76,33 @@ def test_field_that_a_validator_has_moved_is_not_kept():
         def rename(cls, data):
             return {"cents": data["balance"]} if "balance" in data else data
 
-    assert codec.decoder_for(Account).decode(codec.encode({"balance": 5000})).cents == 5000
-    assert codec.decode(rewrite({"balance": 5000}, Account, lambda value: setattr(value, "cents", 1))) == {"cents": 1}
+    stored = {"balance": balance, "owner": "anna"}
+    assert codec.decoder_for(Account).decode(codec.encode(stored)).cents == balance
+    written = rewrite(stored, Account, lambda value: setattr(value, "cents", 1))
+    assert codec.decode(written) == {"cents": 1, "owner": "anna"}
+
+
+def test_change_of_an_item_is_noticed_whatever_its_class_compares():
+    line = define("dataclass", "Line", sku=(str, ""), count=(int, dataclasses.field(default=0, compare=False)))
+    stored = [{"sku": "pen", "count": 1, "color": "red"}]
+    with pytest.raises(ValueError, match="an item of a list or a set has changed"):
+        rewrite(stored, list[line], lambda lines: setattr(lines[0], "count", 2))
+    line = dataclasses.make_dataclass("Line", [("sku", str), ("count", int)], eq=False)
+    assert codec.decode(rewrite(stored, list[line], lambda lines: None)) == stored
+
+
+def test_entry_that_a_class_removes_from_its_dict_is_no_unknown_field():
+    @dataclasses.dataclass
+    class Cart:
+        counts: dict[str, int]
+
+        def __post_init__(self):
+            self.counts = {sku: count for sku, count in self.counts.items() if count}
+
+    stored = {"counts": {"pen": 1, "ink": 0}, "owner": "anna"}
+    assert codec.decode(rewrite(stored, Cart, lambda cart: None)) == {"counts": {"pen": 1}, "owner": "anna"}
+    (cart := Cart({"pen": 1})).counts["pen"] = 0
+    assert not Checks(codec).encode_state(cart, Cart | create_model("Other", id=int), strictness="whole")[1]
 
 
 @pytest.mark.parametrize("kind", ["dataclass", "struct", "model"])
@@ -138,7 +164,7 @@ def test_state_and_map_items_keep_their_unknown_fields():
         async def show(self) -> list[New]:
             with pytest.raises(InvalidArgument, match=r"as after a rename; .* raise `schema`"):
                 await self.state.get(Renamed, default=Renamed())
-            with pytest.raises(InvalidArgument, match="as after a rename"):
+            with pytest.raises(InvalidArgument, match=r"as after a rename\. Put the old field back"):
                 await self.state.map("lots", Renamed).get("a")
             items = [item async for item in self.state.map("lots", New).values()]
             return [await self.state.get(New, default=New()), *items]

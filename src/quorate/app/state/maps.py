@@ -18,6 +18,7 @@ from quorate.app.model.state import StateMap
 from quorate.app.state.key import KeyState, MapReader
 from quorate.app.state.store import Entry, Kind
 from quorate.app.values.hidden import conceal_error
+from quorate.app.values.unknown import Renamed
 from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument, Rejected
 from quorate.values.annotations import name_of
@@ -78,9 +79,14 @@ class StoredMap[T](StateMap[T]):
                 self._view.has_unknown_items = True
         except msgspec.DecodeError as error:
             conceal_error(error, data)
+            advice = (
+                "Put the old field back into the class, with a default, and keep the new one beside it"
+                if isinstance(error, Renamed)
+                else "Use a type that accepts the stored items"
+            )
             raise InvalidArgument(
                 f"the item {key!r} in the map {self._name!r} of {self._view.key.shown} does not fit "
-                f"{getattr(self._type, '__name__', self._type)}: {error}. Use a type that accepts the stored items"
+                f"{getattr(self._type, '__name__', self._type)}: {error}. {advice}"
             ) from None
         return value
 

@@ -15,7 +15,7 @@ from typing import Any, Final, Union, final, get_args
 import msgspec
 
 from quorate.app.values import flags
-from quorate.app.values.nodes import PydanticStandIn
+from quorate.app.values.nodes import PydanticStandIn, classes_in
 from quorate.app.values.pairing import SEQUENCES, items_for, root_of, values_for
 from quorate.app.values.signatures import Dropped, constant_default, dropped_parts
 from quorate.values import models
@@ -30,7 +30,7 @@ from quorate.values.annotations import (
     parts,
     sends_other_keys,
 )
-from quorate.values.comparison import is_equal
+from quorate.values.comparison import has_same_data, is_equal
 from quorate.values.fidelity import contents
 
 __all__ = ["Renamed", "UnknownFields", "unknown_fields_of"]
@@ -69,6 +69,13 @@ def _has_defaults(annotation: Any) -> bool:
         and any(field.factory or field.default is not NO_DEFAULT for field in fields_of(kind))
         for kinds, _ in parts(annotation)
         for kind in kinds
+    )
+
+
+def _has_typed_dicts(annotation: Any) -> bool:
+    return any(
+        _has_typed_dicts(cls.annotation) if type(cls) is PydanticStandIn else is_record(cls) and issubclass(cls, dict)
+        for cls in classes_in(annotation)
     )
 
 
@@ -117,6 +124,7 @@ class UnknownFields:
 
     def __init__(self, annotation: Any) -> None:
         self._annotation = annotation
+        self._dicts_have_fields = _has_typed_dicts(annotation)  # otherwise only a validator can remove a key
         self.may_be_renamed: Final = _has_defaults(annotation)
         """Whether a field may be missing. Otherwise decoding itself fails after a rename."""
 
@@ -136,7 +144,7 @@ class UnknownFields:
         """Yield the unknown fields of an encoded value, which has been decoded as ``value``."""
         for dropped in dropped_parts(value, data):
             cls = type(dropped.owner)
-            if isinstance(dropped.owner, dict) or (_is_checked(cls) and not sends_other_keys(cls)):
+            if self._dicts_have_fields if issubclass(cls, dict) else _is_checked(cls) and not sends_other_keys(cls):
                 yield dropped
 
     def refuse_renamed(self, data: bytes | msgspec.Raw, value: Any, convert: Callable[[Any, Any], Any]) -> bool:
@@ -160,6 +168,8 @@ class UnknownFields:
         An unknown field stays with the object at the same path, if that object still has the same class. The items of a
         list or a set have no path, so they keep theirs only while they are unchanged. Raises ValueError if one of them
         may have been changed.
+
+        A field is not kept if it would change the new value, as when a validator moves it to a renamed field.
         """
         if not self.may_be_in(stored):
             return data
@@ -170,7 +180,21 @@ class UnknownFields:
         unknown: dict[int, set[Any]] = {}
         for dropped in self.find(stored, old):
             unknown.setdefault(id(dropped.owner), set()).add(dropped.key)
-        return _keep_unknown(stored, old, data, decode(data), unknown) if unknown else data
+        if not unknown:
+            return data
+        new, keys = decode(data), set().union(*unknown.values())
+
+        def merge(kept: set[Any]) -> bytes:
+            return _keep_unknown(stored, old, data, new, {at: own & kept for at, own in unknown.items() if own & kept})
+
+        def has_no_effect(merged: bytes) -> bool:
+            with contextlib.suppress(msgspec.DecodeError):
+                return has_same_data(new, decode(merged))
+            return False
+
+        if has_no_effect(merged := merge(keys)) or not has_no_effect(data):  # not every value equals its copy
+            return merged
+        return merge({key for key in keys if has_no_effect(merge({key}))})
 
 
 @cached_by_annotation
@@ -222,7 +246,7 @@ def _keep_unknown(stored: bytes, old: Any, data: bytes, new: Any, unknown: dict[
     if is_record(type(old)):
         items = [_keep_unknown(*one, *other, unknown) for one, other in zip(olds, news, strict=False)]
         return flags.build_array([*items, *(item for item, _ in max(olds, news, key=len)[len(items) :])])
-    if is_equal(old, new) or not new:
+    if not new or has_same_data(old, new):
         return stored if new else data
     if not isinstance(old, SEQUENCES):
         raise _changed_item(unknown)
@@ -235,7 +259,7 @@ def _keep_in_items(
     """Return the new items of a list, with the stored bytes for those that are unchanged."""
     unpaired, items, has_new_items = deque(olds), [], False
     for item, new in news:
-        place = next((place for place, (_, old) in enumerate(unpaired) if is_equal(old, new)), None)
+        place = next((place for place, (_, old) in enumerate(unpaired) if _is_unchanged(old, new)), None)
         items.append(item if place is None else unpaired[place][0])
         has_new_items |= place is None
         if place is not None:
@@ -244,6 +268,11 @@ def _keep_in_items(
     if has_new_items and not unknown.keys().isdisjoint(map(id, gone)):
         raise _changed_item(unknown)
     return items
+
+
+def _is_unchanged(old: Any, new: Any) -> bool:
+    """``==`` is quick, but a class may leave fields out of it."""
+    return is_equal(old, new) and has_same_data(old, new)
 
 
 def _changed_item(unknown: dict[int, set[Any]]) -> ValueError:
