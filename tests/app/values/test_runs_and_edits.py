@@ -13,7 +13,7 @@ from app.support.fault_rig import until
 from quorate.app.admin.edits import restore_hidden_parts
 from quorate.app.model.extensions import Extensions
 from quorate.app.values.json import from_json, show
-from quorate.app.workflows.journal import old_rules
+from quorate.app.workflows.machine import requests
 from quorate.testing import run_app
 
 app = q.App("payments")
@@ -27,6 +27,11 @@ class Payment:
 @dataclasses.dataclass
 class Foreign(Payment):
     currency: str = "JPY"
+
+
+@dataclasses.dataclass
+class Domestic(Payment):
+    currency: str = "EUR"
 
 
 @app.task(slots=1)
@@ -44,6 +49,16 @@ class Book(q.Workflow[str, int]):
     @q.step
     async def book(self, payment: Payment, mistake: str) -> Payment:
         return Foreign(500) if mistake == "result" else Payment(500)
+
+
+@app.workflow(slots=1)
+class Load(q.Workflow[int, str]):
+    async def run(self, cents: int) -> str:
+        return (await self.load(cents)).currency
+
+    @q.step
+    async def load(self, cents: int) -> Domestic:
+        return {"cents": cents, "fax": "110"}  # as stored by a version that had `fax`, and no `currency`
 
 
 @app.sharded(slots=1)
@@ -79,8 +94,10 @@ async def test_step_that_would_lose_a_field_is_stuck_unless_its_run_began_under_
             await until(lambda run=run: is_stuck(run))
             assert reason in (await run.status()).reason
             await run.cancel()
-        monkeypatch.setattr(old_rules, "accepts_lossy_values", lambda record: True)
-        assert [await Book.at(f"old {one}").execute(one) for one in ("argument", "constraint")] == [500, 500]
+        monkeypatch.setattr(requests, "FORMAT", 7)
+        for mistake in "argument", "result", "constraint":
+            assert await Book.at(f"old {mistake}").execute(mistake, timeout=30) == 500
+        assert await Load.at("old").execute(500, timeout=30) == "EUR"
 
 
 @in_event_loop

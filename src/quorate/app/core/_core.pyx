@@ -83,6 +83,7 @@ import msgspec
 from quorate.app.common.durations import FOREVER_SECONDS, to_seconds
 from quorate.app.core.flood import FLOOD_SHARE, Flood
 from quorate.app.core.records.failures import ENCODING_ERRORS, RecentCalls, encode_error
+from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.head import EMPTY as EMPTY_HEAD
 from quorate.app.core.records.call_id import CallOrigin
 from quorate.app.core.records.messages import PAIR_BYTES, pair_name

@@ -325,7 +325,7 @@ class Method(BaseMethod):
             # The input of a task is a second level around its arguments.
             wrappers = 2 if getattr(function, _STARTS_RUN_ATTRIBUTE, None) == "task" else 1
             self._encode_arguments = checks.encoder(self._arguments_type, types.decode_arguments, strictness, wrappers)
-            self.encode_result = checks.encoder(result, types.decode_result, "part")
+            self.encode_result = checks.encoder(result, types.decode_result, "old" if strictness == "old" else "part")
         except (NameError, TypeError) as error:
             raise types.unusable(error) from error
         classes = [class_of(kind) for annotation in hints for kinds, _ in parts(annotation) for kind in kinds]
@@ -349,7 +349,7 @@ class Method(BaseMethod):
         """A variant of this method for the runs of earlier formats, which may have passed what is refused now."""
         name = self.path.removeprefix(f"{self.component}.")
         method = Method(self.component, name, self.declared_function, self.codec, types=self._types, strictness="old")
-        method.uses_thread, method.encode_result = self.uses_thread, self.encode_result
+        method.uses_thread = self.uses_thread
         if self._type_of_arguments is not None:
             method.mark_arguments(self._type_of_arguments)
         return method

@@ -96,6 +96,8 @@ cdef class BaseReplay:
             step = Step.__new__(Step)
             step.describe("step", method.name, self.find_line(), None)
             step.method, step.scalars, step.known_digest = method, arguments, None
+            if self._record.format < FORMAT:
+                step.method = self.program.method_of_old_run(method, self._record)
             try:
                 step.arguments = BaseMethod.encode_arguments(method, arguments, named)
                 method._decode_exact(step.arguments)

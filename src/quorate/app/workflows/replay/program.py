@@ -35,6 +35,7 @@ from quorate.app.values.forwarding import with_forwarded_flags
 from quorate.app.values.hidden import conceal_error, needs_concealing
 from quorate.app.values.shapes import Shapes
 from quorate.app.values.tuples import ignoring_removed_fields
+from quorate.app.workflows.journal import old_rules
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.values import models
 from quorate.values.annotations import Field, name_of
@@ -213,8 +214,13 @@ class Program:
             # uses_thread makes an attempt wait for the workflow's pool. With process=True, that pool holds processes.
             method.uses_thread |= bool(self.queued and self.queued.child)
             if (policy.transaction or (self.queued and self.queued.child)) and needs_concealing(method.result_type):
-                method.encode_result = with_forwarded_flags(method.encode_result)
+                for variant in method, method.with_old_rules:
+                    variant.encode_result = with_forwarded_flags(variant.encode_result)
         return method
+
+    def method_of_old_run(self, method: Method, record: RunRecord) -> Method:
+        """Return the variant of a step's method that follows the rules of a run of an earlier format."""
+        return method.with_old_rules if old_rules.accepts_lossy_values(record) else method
 
     def function_types(self) -> list[FunctionTypes]:
         """Return the types of ``start()``, and of each step that the user has written. Raises ConfigError."""
