@@ -123,6 +123,8 @@ class IncomingRelay(Relay):
         self._turns = FairRowReader(self._client, self)
         self._skipped_rows: set[bytes] = set()
         """The rows that could not be started in the last second or so."""
+        self._skipped_runs: set[tuple[str, bytes]] = set()
+        """The task and the id of each of those rows. Later rows with that id are skipped too, so the first one wins."""
         self._skip_until = 0.0
         self._found_obstacles: dict[str, str] = {}
         self._watch: asyncio.Task[None] | None = None
@@ -145,7 +147,7 @@ class IncomingRelay(Relay):
         await self._delete(self.incoming.started_rows)
         await self._recount_in_flight()
         if began >= self._skip_until or len(self._skipped_rows) > SKIPPED_ROWS_MAX:
-            self._skipped_rows, self._skip_until = set(), began + SKIP_SECONDS
+            self._skipped_rows, self._skipped_runs, self._skip_until = set(), set(), began + SKIP_SECONDS
         self._found_obstacles = {}
         turn = await self._turns.read_next({cast(bytes, row.id) for row in self._starts.open.values()})
         # On services other than Quorate's nodes, a watch keeps a copy of all rows under its prefix, and of their last
@@ -204,6 +206,8 @@ class IncomingRelay(Relay):
     def _choose_rows(self, rows: list[KeyValue]) -> list[RelayedRow]:
         """Decode the rows of a turn, and return them in the order in which they are relayed."""
         by_run = group_by_run(rows)
+        for run in self._skipped_runs.intersection(by_run):
+            self._skipped_rows.update(cast(bytes, row.id) for row in by_run.pop(run))
         moving = {task for task in {task for task, _ in by_run} if not self.incoming.has_all_owners(task)}
         by_first_name = {
             cast(bytes, same_run[0].id): same_run
@@ -222,6 +226,7 @@ class IncomingRelay(Relay):
                 fitting.append(row)
             else:
                 self._skipped_rows.add(cast(bytes, row.id))
+                self._skipped_runs.add((row.message.component, row.message.key))
         await super()._store_messages(fitting)
 
     async def _settle_started(self, row_ids: list[bytes]) -> None:
