@@ -423,6 +423,21 @@ STORIES = {
         {"T": Node("task", []), "U": Node("task", [], slots=2)},
         [], seed=534, workers=2, commit_latency=0.25, latency=0.01, seconds=1,
     ),
+    "a second row with the same id wins while the relay skips the first": Story(
+        {"T": Node("task", [], slots=2), "U": Node("task", [], slots=2)},
+        [
+            Event(0, "spoil", cue="commit", of="T/r0"), Event(0, "spoil", cue="commit", of="T/r1", fate="refused"),
+            Event(0, "enqueue", run="T/r0"), Event(2, "enqueue", run="T/r0"),
+            Event(4, "enqueue", run="T/r1"), Event(4.1, "enqueue", run="T/r1"),
+        ],
+        seed=2500039, store="database", commit_latency=0.15, message_seconds=1.0,
+        knobs={"tasks.intake.relay.TASK_MESSAGES_MAX": 2},
+    ),
+    "the judge forgets that rows stay in the outbox behind a message that is set aside": Story(
+        workflow(),
+        [Event(2, "transact", accounts="aa", plan=("fail",) * 3), Event(3, "transact", accounts="aabab")],
+        knobs={"delivery.in_flight.RECEIVER_MESSAGES_MAX": 2}, outbox={}, accounts={},
+    ),
 }  # fmt: skip
 
 

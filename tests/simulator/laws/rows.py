@@ -102,17 +102,31 @@ def check_times(judge, row, history):
 def find_unrelayed_rows(judge):
     """Return a candidate violation for each row that is still in the outbox table.
 
-    A row may wait behind a message of its own relay to its own workflow that keeps failing.
+    A row may wait behind a message of its own relay to its own workflow that keeps failing. For the rows of one
+    receiver, docs/reference/database.md says: "Later rows also wait for one that is set aside". It also says that
+    "further rows for that component" wait once too many of its receivers have undelivered messages.
     """
     database = judge.stage.app_database
     if not judge.stage.sent_rows:
         return []
     blocked = set(_find_blocked_workflows(judge.store_history))
+    held = set(_find_held_accounts(judge))
+    if len(held) >= judge.story.knobs.get("delivery.in_flight.RECEIVERS_MAX", math.inf):
+        blocked.add((outbox.RELAY, "Account"))
     return [
         Violation("progress", "a committed row is relayed", f"row {number} for {component} waits")
-        for number, component in database.rows("SELECT number, component FROM quorate_outbox")
-        if (outbox.RELAY, component) not in blocked
+        for number, component, key in database.rows("SELECT number, component, receiver FROM quorate_outbox")
+        if (outbox.RELAY, component) not in blocked and f"{component}/{key.decode()}" not in held
     ]
+
+
+def _find_held_accounts(judge):
+    """Yield each account whose later rows have to wait for a message that the relay has set aside."""
+    store_history, keeps_order = judge.store_history, (judge.story.accounts or {}).get("keeps_order", True)
+    for sender, key, name in store_history.find_rows("failed"):
+        receiver, method, _ = store_history.read_message(store_history.rows[sender, key]["failed", name])
+        if keeps_order and sender == outbox.RELAY and method == "add":
+            yield receiver
 
 
 def _find_blocked_workflows(store_history):
