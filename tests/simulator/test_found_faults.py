@@ -438,6 +438,14 @@ STORIES = {
         [Event(2, "transact", accounts="aa", plan=("fail",) * 3), Event(3, "transact", accounts="aabab")],
         knobs={"delivery.in_flight.RECEIVER_MESSAGES_MAX": 2}, outbox={}, accounts={},
     ),
+    "messages wait for minutes behind one that was erased with its sender": Story(
+        workflow(),
+        [
+            Event(0, "call", account="b", method="forward", arguments=("a", 3, ("fail",) * 3)),
+            Event(6, "call", account="b", method="close", arguments=(True,)),
+        ],
+        accounts={}, seed=260,
+    ),
 }  # fmt: skip
 
 

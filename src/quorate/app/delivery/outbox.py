@@ -68,7 +68,7 @@ RETRYING: Final = QueuePolicy(32, 16, is_retry=True)
 BATCH_MESSAGES: Final = 64
 ERROR_MAX: Final = 500
 FAILED_PER_PAGE: Final = 8
-HELD_SECONDS: Final = 600.0
+HELD_SECONDS: Final = 30.0
 """How often a held pair is looked at. A retry or a drop wakes it at once, but an erase of its sender does not."""
 
 _decode: Final = msgspec.msgpack.Decoder(StoredMessage).decode
