@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import importlib.util
 import json
+import os
 import shutil
 import statistics
 import subprocess
@@ -106,6 +107,7 @@ def measure(columns: dict[str, Column], call: str, face: str, callers: int, opti
             order(column, seconds=WARM_UP_TURNS * options.turn)
     for _ in range(options.rounds):
         for title, column in columns.items():
+            os.sync()  # or this column's first sync waits for what the previous one has left unsynced
             wakeups, processor = sum(map(count_wakeups, column.pids)), sum(map(processor_seconds, column.pids))
             turn = order(column, seconds=options.turn)
             row["processor"][title].append(1e6 * (sum(map(processor_seconds, column.pids)) - processor) / turn["calls"])
