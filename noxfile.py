@@ -135,7 +135,7 @@ def backends(session: nox.Session) -> None:
             session.env.update(QUORATE_SERVERS=no_servers, CI_CURRENT_STAGE="costly")  # which allows their skips
         else:
             session.run("python", "tests/backends/servers.py", "prepare", *SERVERS)
-        run_tests(session, "tests/backends", "tests/postgres")
+        run_tests(session, "tests/backends", "tests/postgres", "tests/app/admin/test_moves.py")
     mark.touch()
 
 

@@ -32,6 +32,7 @@ class Allowed(NamedTuple):
 ALLOWED = [
     # Another stage runs these tests.
     Allowed(r"\S+ is not prepared", DEFAULT, "`backends` runs them", "tests/backends/*"),
+    Allowed("PostgreSQL is not prepared", DEFAULT, "`backends` runs them", "tests/app/admin/test_moves.py::*"),
     Allowed("QUORATE_DIST names no folder", DEFAULT, "`package` runs them"),
     Allowed("could not import '(Cython|ruff|nox)'", DEFAULT, "`package` runs them", "tests/package/*"),
     Allowed("could not import 'uvloop'", DEFAULT, "`apps` runs it; the default tests stay on asyncio"),
