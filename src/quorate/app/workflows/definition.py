@@ -5,12 +5,12 @@ from __future__ import annotations
 import inspect
 from datetime import timedelta
 from types import FunctionType, GenericAlias
-from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin
+from typing import Any, Final, TypeVar, get_args, get_origin
 
 from quorate._switches import refuse_boolean
 from quorate.app.common.durations import Duration, to_seconds
 from quorate.app.core.records.runs import JournalEntry, RunRecord
-from quorate.app.core.records.slots import Declaration
+from quorate.app.core.records.slots import Declaration, Retentions
 from quorate.app.limits.limit import Limit
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.index import Index
@@ -49,14 +49,6 @@ _OUTCOME: Final = JournalEntry | None
 _idempotent_call: Final = call(idempotent=True)
 
 RUN_RETENTION: Final = timedelta(days=7)
-
-
-class Retentions(NamedTuple):
-    """The options ``retention``, ``failed_retention`` and ``min_retention``, in seconds."""
-
-    retention: float
-    failed_retention: float
-    min_retention: float | None
 
 
 def parse_retentions(

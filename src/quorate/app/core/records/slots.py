@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
 __all__ = [
-    "BEHIND_SECONDS", "CLAIMS", "Claim", "Declaration", "Offer", "Slot", "SlotId", "TaskOffer", "Timing", "claim_key",
-    "place_of",
+    "BEHIND_SECONDS", "CLAIMS", "Claim", "Declaration", "Offer", "Retentions", "Slot", "SlotId", "TaskOffer", "Timing",
+    "claim_key", "place_of",
 ]  # fmt: skip
 
 Slot: TypeAlias = int | str
@@ -27,6 +27,14 @@ class Timing(msgspec.Struct, frozen=True, omit_defaults=True):
     seconds: float = 0.0
     cron: str = ""
     tz: str = "UTC"
+
+
+class Retentions(NamedTuple):
+    """The options ``retention``, ``failed_retention`` and ``min_retention``, in seconds."""
+
+    retention: float
+    failed_retention: float
+    min_retention: float | None
 
 
 class TaskOffer(msgspec.Struct, frozen=True, omit_defaults=True):
