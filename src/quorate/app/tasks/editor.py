@@ -7,7 +7,7 @@ from typing import Final, final
 
 from quorate.app.stores.batcher import Batcher
 from quorate.app.tasks.row import RowKey, TaskRow
-from quorate.app.tasks.stores.interface import Change, Stored, TaskStore
+from quorate.app.tasks.stores.interface import Change, Fence, Stored, TaskStore
 
 __all__ = ["RowEditor", "RowListener"]
 
@@ -33,9 +33,11 @@ class RowEditor:
         """Return a row. The read begins after this call, so it is never stale."""
         return await self._reads.submit(key)
 
-    async def insert(self, rows: Sequence[TaskRow], *, may_use_reserve: bool = False) -> list[bool]:
+    async def insert(
+        self, rows: Sequence[TaskRow], *, may_use_reserve: bool = False, fence: Fence | None = None
+    ) -> list[bool]:
         """See :meth:`TaskStore.insert`."""
-        are_new = await self.store.insert(rows, may_use_reserve=may_use_reserve)
+        are_new = await self.store.insert(rows, may_use_reserve=may_use_reserve, fence=fence)
         for row, is_new in zip(rows, are_new, strict=True):
             if is_new:
                 self.announce(None, row)

@@ -20,8 +20,8 @@ from quorate.app.core.records.call_id import CallOrigin
 from quorate.app.core.records.runs import Error, JournalEntry, Repair, Status
 
 __all__ = [
-    "ENDED", "VERSION", "CancelCause", "Lane", "ParentRun", "RowKey", "State", "TaskClaim", "TaskRow", "decode_row",
-    "encode_row",
+    "ENDED", "VERSION", "CancelCause", "Lane", "ParentRun", "PastAttempt", "Receipt", "RowKey", "State", "TaskClaim",
+    "TaskRow", "decode_row", "encode_row",
 ]  # fmt: skip
 
 VERSION: Final = 1
@@ -66,6 +66,26 @@ class ParentRun(msgspec.Struct, frozen=True, array_like=True):
     key: bytes
     incarnation: str
     step: str
+    token: bytes = b""
+    """Differs for each request that subscribes. The parent takes a failure only once for each token."""
+
+
+class Receipt(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Shows that a request has reached this row, so that no copy of it takes effect; see ``remnants.py``."""
+
+    request: bytes
+    until: float
+    """Until when a copy may arrive."""
+    outcome: Literal["created", "done", "skipped", "replaced"]
+
+
+class PastAttempt(msgspec.Struct, frozen=True, array_like=True):
+    """An attempt as the results of Django's tasks list it."""
+
+    worker: str
+    started: float
+    error_class: str = ""
+    traceback: str = ""
 
 
 class TaskRow(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -111,12 +131,16 @@ class TaskRow(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """When an attempt was last lost with its worker. From then on, attempts are watched for crashes."""
     cancel: CancelCause = ""
     repairs: tuple[Repair, ...] = ()
+    history: tuple[PastAttempt, ...] | None = None
+    """The attempts that have ended, or None if the task does not list them. Only Django's tasks do."""
 
     # The end
     reason: str = ""
     """Why the run is stuck or has failed. ``line`` is the source line at which that happened."""
     line: str = ""
     stuck_at: float | None = None
+    stuck_in: int = 0
+    """The ``joined`` of the worker that has found the run stuck. The run is tried again when that worker is gone."""
     error: Error | None = None
     """What ``result()`` raises."""
     ended: float | None = None
@@ -129,6 +153,9 @@ class TaskRow(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The workers in which a caller waits for the result. They get a hint when the run ends."""
     remind_at: float | None = None
     """When the upkeep tries again what it could not do, such as to send the outcome to ``parents``."""
+    receipts: tuple[Receipt, ...] = ()
+    is_erased: bool = False
+    """Whether the run is gone, and the row remains only for its ``receipts`` or ``waiters``."""
 
     @property
     def key(self) -> RowKey:

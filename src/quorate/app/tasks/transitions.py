@@ -5,19 +5,20 @@ The one change that is not here is the claim, which a store makes.
 
 from __future__ import annotations
 
-import math
 from typing import Any, Final
 
 from msgspec.structs import replace
 
+from quorate.app.common.durations import FOREVER_SECONDS
 from quorate.app.core.records.runs import Error, JournalEntry, Repair
 from quorate.app.core.records.slots import Retentions
-from quorate.app.tasks.row import CancelCause, State, TaskRow
+from quorate.app.tasks.row import CancelCause, PastAttempt, State, TaskRow
 from quorate.errors import InvalidArgument, RunEnded
 
 __all__ = ["cancel", "end_attempt", "follow_time", "give_back", "lose", "resume", "retry_stuck", "terminate"]
 
 REPAIRS_KEPT_MAX: Final = 20
+HISTORY_MAX: Final = 1000
 PARENT_RETRY_SECONDS: Final = 2.0
 """If the worker that has ended a row does not reach its parents within this time, the upkeep does."""
 
@@ -33,7 +34,8 @@ def end_attempt(
     if row.cancel and not _may_have_committed(entry):
         return _end_canceled(replace(row, entry=entry), now, retentions)
     if fault is not None:
-        return replace(row, state="stuck", claim=None, entry=entry, reason=fault[0], line=fault[1], stuck_at=now)
+        row = replace(row, stuck_at=now, stuck_in=0 if row.claim is None else row.claim.joined)
+        return replace(row, state="stuck", claim=None, entry=entry, reason=fault[0], line=fault[1])
     if entry.ended is not None and (error := entry.error) is not None:
         error = replace(error, position=1) if error.kind == "StepFailed" else error
         return _end(row, "failed", now, retentions, entry=entry, error=error, reason=error.message, line=entry.line)
@@ -52,7 +54,7 @@ def give_back(row: TaskRow, now: float, retentions: Retentions) -> TaskRow:
 
 def lose(row: TaskRow, now: float, retentions: Retentions) -> TaskRow:
     """Like :func:`give_back`, for an attempt whose worker is gone. The task may be what has killed that worker."""
-    return give_back(replace(row, lost_at=now), now, retentions)
+    return give_back(replace(_with_lost_attempt(row), lost_at=now), now, retentions)
 
 
 def cancel(row: TaskRow, cause: CancelCause, now: float, retentions: Retentions) -> TaskRow:
@@ -83,7 +85,7 @@ def terminate(row: TaskRow, now: float, retentions: Retentions) -> TaskRow:
     if row.ended is not None:
         raise _ended(row)
     error = Error("Canceled", f"{_name(row)} was ended by an operator")
-    return _end(row, "canceled", now, retentions, error=error, reason=error.message, line="")
+    return _end(_with_lost_attempt(row), "canceled", now, retentions, error=error, reason=error.message, line="")
 
 
 def retry_stuck(row: TaskRow, now: float, retentions: Retentions) -> TaskRow:
@@ -130,6 +132,12 @@ def _check_resume(row: TaskRow, from_step: int | None, deadline: float | None, n
         raise InvalidArgument(f"the deadline of {_name(row)} has passed: give it a new one with deadline=")
 
 
+def _with_lost_attempt(row: TaskRow) -> TaskRow:
+    if row.history is None or row.claim is None:
+        return row
+    return replace(row, history=(*row.history[1 - HISTORY_MAX :], PastAttempt(row.claim.worker, row.claim.at)))
+
+
 def _may_have_committed(entry: JournalEntry | None) -> bool:
     """Return whether an attempt has begun an SQL transaction whose outcome is not known."""
     return entry is not None and entry.mark is not None and entry.ended is None
@@ -150,7 +158,7 @@ def _end(row: TaskRow, state: State, now: float, retentions: Retentions, **field
     elif spare_seconds is None and row.has_random_id:
         spare_seconds = 0.0
     return replace(
-        row, state=state, claim=None, ended=now, erase_at=None if seconds == math.inf else now + seconds,
+        row, state=state, claim=None, ended=now, erase_at=None if seconds >= FOREVER_SECONDS else now + seconds,
         spare_at=None if spare_seconds is None or spare_seconds >= seconds else now + spare_seconds,
         remind_at=now + PARENT_RETRY_SECONDS if row.parents else None, **fields,
     )  # fmt: skip

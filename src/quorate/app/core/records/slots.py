@@ -38,14 +38,14 @@ class Retentions(NamedTuple):
 
 
 class TaskOffer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a dispatcher has to know about a task: its queue, and the name and bounds of its limit."""
+    """What a worker announces about a task: its queue, the name of its limit, and the signature of its ``start``."""
 
     queue: str
     limit: str = ""
-    concurrency: int | None = None
-    per_group: int | None = None
     behind: float = BEHIND_SECONDS
     """The option of its queue, which only the health status uses."""
+    signature: bytes = b""
+    retentions: Retentions | None = None
 
 
 class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -65,7 +65,7 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     is_standby: bool = False
     """Whether the worker takes slots as a last resort, when no worker has the labels in ``where``."""
     task: TaskOffer | None = None
-    """Set for a task, if the worker's store can keep a backlog."""
+    """Set for a task."""
     erases_early_for: str | None = None
     """The name of the client whose storage quota this worker watches in order to erase ended runs early.
 

@@ -13,7 +13,8 @@ from quorate.app.core.records.runs import Status
 from quorate.app.tasks.row import Lane, RowKey, State, TaskClaim, TaskRow
 
 __all__ = [
-    "Change", "Claimed", "Counts", "Exchanged", "Mark", "News", "Stored", "Survey", "TaskStore", "TimeIndex", "Want",
+    "Change", "Claimed", "Counts", "Exchanged", "Fence", "Mark", "News", "Stored", "Survey", "TaskStore", "TimeIndex",
+    "Want",
 ]  # fmt: skip
 
 type Mark = object
@@ -34,6 +35,13 @@ class Change(NamedTuple):
 
     old: Stored
     new: TaskRow | None
+
+
+class Fence(NamedTuple):
+    """A value of one of the store's counters. An insertion with a fence takes effect only while the counter has it."""
+
+    name: str
+    number: int
 
 
 class Want(NamedTuple):
@@ -101,11 +109,17 @@ class TaskStore(Protocol):
     def value_max(self) -> int:
         """The size of the largest input, and of the largest result. One row may have both."""
 
-    async def insert(self, rows: Sequence[TaskRow], *, may_use_reserve: bool = False) -> list[bool]:
+    async def insert(
+        self, rows: Sequence[TaskRow], *, may_use_reserve: bool = False, fence: Fence | None = None
+    ) -> list[bool]:
         """Store rows of any state, and return for each whether it is new. A row whose key exists is left out.
 
-        Raises StoreFull if there is no room for the rows and their later outcomes.
+        Raises StoreFull if there is no room for the rows and their later outcomes, and Moved if the counter of
+        ``fence`` has changed. Earlier rows of the call may be stored then.
         """
+
+    async def read_fence(self, name: str, *, advance: bool = False) -> Fence:
+        """Return a counter. With ``advance``, first give it a new value, which shuts out all earlier fences."""
 
     async def get(self, keys: Sequence[RowKey]) -> list[Stored | None]:
         """Return the row of each key."""

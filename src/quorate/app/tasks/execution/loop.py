@@ -1,0 +1,175 @@
+"""The loop in which a worker stores the outcomes of its tasks and claims the next ones, with one request at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import math
+import operator
+import time
+from collections.abc import Mapping, Sequence
+from typing import Final, final
+
+from quorate.app.common.batches import gather_all
+from quorate.app.common.repeats import Repeats
+from quorate.app.common.transient import is_transient
+from quorate.app.model.retry import backoff
+from quorate.app.tasks.execution.executor import Executor
+from quorate.app.tasks.execution.producer import Order, Producer
+from quorate.app.tasks.row import TaskClaim
+from quorate.app.tasks.stores.interface import Claimed, TaskStore
+from quorate.errors import NotHappened, QuorateError
+
+__all__ = ["ExecutionLoop"]
+
+RETRY_SECONDS: Final = 0.05
+RETRY_SECONDS_MAX: Final = 1.0
+CHECK_SECONDS: Final = 5.0
+"""While a worker has attempts, it reads their rows this often, in case it has missed the hint of a cancel."""
+DOUBT_SECONDS: Final = 120.0
+"""For so long after a claim without an answer, the worker keeps looking for rows that it has got without knowing."""
+
+_log = logging.getLogger("quorate.app")
+_claimed_at: Final = operator.attrgetter("claimed_at")
+
+
+@final
+class ExecutionLoop:
+    """Drives the producers, the executor and the completer of one worker. Setting ``wake`` starts the next turn."""
+
+    def __init__(
+        self, store: TaskStore, producers: Mapping[str, Producer], executor: Executor, wake: asyncio.Event
+    ) -> None:
+        self.is_busy = False
+        self._store, self._producers, self._wake = store, producers, wake
+        self._executor, self._completer, self._engine = executor, executor.completer, executor.engine
+        self._numbers = itertools.count(1)
+        self._check_at = math.inf
+        """When to compare the rows that have this worker's claim with its attempts."""
+        self._doubted_at = -math.inf
+        self._alarm: asyncio.TimerHandle | None = None
+        self._repeats = Repeats()
+
+    async def run(self) -> None:
+        """Serve until the asyncio task is canceled."""
+        failures = 0
+        try:
+            while True:
+                await self._wake.wait()
+                self._wake.clear()
+                self.is_busy = True
+                try:
+                    await self._take_turn()
+                    failures = 0
+                except Exception as error:
+                    self._report(error)
+                    failures += 1
+                    await asyncio.sleep(backoff(failures, RETRY_SECONDS, RETRY_SECONDS_MAX))
+                    self._wake.set()
+                self.is_busy = False
+        finally:
+            if self._alarm is not None:
+                self._alarm.cancel()
+
+    def _report(self, error: Exception) -> None:
+        if not isinstance(error, QuorateError):
+            _log.exception("cannot claim or end tasks, and will try again")
+        elif not is_transient(error) and self._repeats.may_log():
+            _log.warning("cannot claim or end tasks, and will try again: %s", error)
+
+    async def _take_turn(self) -> None:
+        if time.monotonic() >= self._check_at:
+            await self._check_claims()
+        if self._completer.has_doubts:
+            await self._completer.read_doubted()
+        producers = sorted(self._producers.values(), key=_claimed_at) if self._may_claim() else []
+        room = self._executor.room
+        plan = room.plan()
+        if stale := [part for producer in producers for part in producer.find_stale(plan)]:
+            await gather_all([lanes.survey(tasks) for lanes, tasks in stale])
+        claim = self._new_claim()
+        orders = [order for producer in producers for order in producer.plan(plan)] if claim else []
+        if orders or not self._completer.is_idle:
+            await self._exchange(orders, claim if orders else None)
+            self._wake.set()
+        elif not self._wake.is_set():
+            plan = room.plan()
+            for producer in producers:
+                producer.listen(plan)
+            if any(producer.find_stale(plan) for producer in producers):
+                self._wake.set()
+
+    def _may_claim(self) -> bool:
+        """Return whether the worker's session is alive. If not, look again soon."""
+        if self._engine.is_alive() or not self._executor.room.allowed:
+            return True
+        self._wake_after(RETRY_SECONDS)
+        return False
+
+    def _new_claim(self) -> TaskClaim | None:
+        engine = self._engine
+        if (worker := engine.table.workers.get(engine.worker_name())) is None:
+            return None
+        return TaskClaim(worker.name, worker.joined, engine.process, next(self._numbers), self._executor.now())
+
+    async def _exchange(self, orders: Sequence[Order], claim: TaskClaim | None) -> None:
+        batch, changes = self._completer.take()
+        turns: dict[str, bytes] = {}
+        for producer in {order.producer for order in orders}:
+            turns |= producer.lanes.turns.take_changes()
+        try:
+            answer = await self._store.exchange(changes, [order.want for order in orders], claim, turns)
+        except BaseException as error:
+            self._completer.settle(batch, changes, [None] * len(changes))
+            for ticket in (ticket for order in orders for ticket in order.tickets):
+                ticket.release()
+            if orders and not isinstance(error, NotHappened):
+                self._check_at = self._doubted_at = time.monotonic()
+            raise
+        self._completer.settle(batch, changes, answer.revisions)
+        for order, claimed in zip(orders, answer.claimed, strict=True):
+            self._begin(order, claimed)
+        if self._check_at == math.inf and self._executor.running:
+            self._check_later(CHECK_SECONDS)
+
+    def _begin(self, order: Order, claimed: Claimed) -> None:
+        order.producer.note_answer(order.want, claimed)
+        for number, stored in enumerate(claimed.rows):
+            self._executor.begin(stored, order.tickets[number : number + 1])
+        for ticket in order.tickets[len(claimed.rows) :]:
+            ticket.release()
+
+    # What the store has, and this worker does not know
+
+    def check_soon(self) -> None:
+        """Compare the claims with the attempts in the next turn, as after a lost session."""
+        self._check_at = 0.0
+        self._wake.set()
+
+    async def _check_claims(self) -> None:
+        executor, engine = self._executor, self._engine
+        worker = engine.table.workers.get(engine.worker_name())
+        rows = {stored.row.key: stored for stored in await self._store.find_executing(engine.worker_name())}
+        for key, execution in list(executor.attempts.items()):
+            execution.note_read(rows.get(key))
+        for key, stored in rows.items():
+            claim = stored.row.claim
+            assert claim is not None, "it is executing"
+            is_own = claim.process == engine.process if engine.process else worker and claim.joined == worker.joined
+            if is_own and key not in executor.attempts and stored.row.task in executor.codes:
+                executor.give_back(stored)
+        doubt_seconds = time.monotonic() - self._doubted_at
+        if doubt_seconds < DOUBT_SECONDS:
+            self._check_later(min(max(doubt_seconds, RETRY_SECONDS), CHECK_SECONDS))
+        else:
+            self._check_later(CHECK_SECONDS if executor.running else math.inf)
+
+    def _check_later(self, seconds: float) -> None:
+        self._check_at = time.monotonic() + seconds
+        if self._alarm is not None:
+            self._alarm.cancel()
+        self._alarm = None if seconds == math.inf else self._wake_after(seconds + RETRY_SECONDS)
+
+    def _wake_after(self, seconds: float) -> asyncio.TimerHandle:
+        return self._engine.tasks.loop.call_later(seconds, self._wake.set)

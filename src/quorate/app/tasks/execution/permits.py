@@ -1,0 +1,134 @@
+"""A task with ``limit=`` is claimed only with a permit, so it takes no room in a worker while it waits for one.
+
+A worker asks for permits for each lane that it knows, and the limit decides among priorities, groups and workers.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Final, final
+
+from quorate.app.limits.client import PermitClient, Ticket
+from quorate.app.tasks.execution.lanes import Lanes, Surroundings
+from quorate.app.tasks.execution.room import RoomPlan
+from quorate.app.tasks.stores.interface import Claimed, Want
+
+__all__ = ["LimitedTask"]
+
+LANE_TICKETS_MAX: Final = 8
+LANES_MAX: Final = 1024
+"""A worker asks for the permits of at most so many lanes of one task."""
+GRANT_SECONDS: Final = 0.05
+"""How long a place is kept for a permit that may be on its way. Otherwise a task without a limit is always faster."""
+HOLD_SECONDS: Final = 0.1
+"""How long a permit is kept while the worker has no room. Another worker may have some."""
+REST_SECONDS: Final = 0.25
+"""The pause after a window of lanes that all have their tickets already."""
+
+type _Place = tuple[int, str]
+"""The priority and the group of a lane."""
+
+
+@final
+class LimitedTask:
+    """The tickets of one task in one worker."""
+
+    def __init__(self, surroundings: Surroundings, task: str, client: PermitClient) -> None:
+        self.lanes: Final = Lanes(surroundings)
+        self.tasks: Final = frozenset((task,))
+        self._task, self._client = task, client
+        self._loop = surroundings.tasks.loop
+        self._wake: Callable[[], None] = surroundings.wake
+        self._is_allowed = False
+        self._tickets: dict[_Place, list[Ticket]] = {}
+        self._lane_tickets = 1
+        """How many tickets each lane gets. The number grows while lanes have more rows than were claimed."""
+        self._expects_grant_until = self._resting_until = 0.0
+        self._unused_since: float | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether this worker neither holds an unused permit, nor keeps a place for one."""
+        return self._unused_since is None and time.monotonic() >= self._expects_grant_until
+
+    def allow(self, is_allowed: bool) -> None:
+        """Begin or stop to ask for permits."""
+        if is_allowed != self._is_allowed:
+            self._is_allowed = is_allowed
+            self.lanes.forget()
+            self._release_all()
+
+    def needs_lanes(self, room: RoomPlan) -> bool:
+        """Return whether this worker would ask for the permit of a further lane."""
+        may_ask = self._is_allowed and len(self._tickets) < LANES_MAX and time.monotonic() >= self._resting_until
+        return may_ask and room.fits(self._task)
+
+    def expect_grant(self) -> None:
+        """Keep a place for a moment, because a permit has just been asked for, or been returned."""
+        if self._tickets:
+            self._expects_grant_until = time.monotonic() + GRANT_SECONDS
+            self._loop.call_later(GRANT_SECONDS * 1.1, self._wake)
+
+    def plan(self, room: RoomPlan, lowest_priority: int | None) -> list[tuple[Want, list[Ticket]]]:
+        """Return a want for the permits of each lane, with its tickets. Lower priorities must leave ``room`` alone."""
+        if self.needs_lanes(room):
+            self._ask(room.count(self.tasks))
+        wants, has_unused = [], False
+        for place in sorted(self._tickets, key=lambda place: -place[0]):
+            granted = [ticket for ticket in self._tickets[place] if ticket.is_granted]
+            may_begin = lowest_priority is None or place[0] >= lowest_priority
+            count = min(len(granted), room.count(self.tasks)) if granted and may_begin else 0
+            has_unused |= len(granted) > count
+            if count > 0:
+                room.reserve(self.tasks, count)
+                wants.append((Want(*place, (self._task,), count), granted[:count]))
+                self._tickets[place] = [ticket for ticket in self._tickets[place] if ticket not in granted[:count]]
+        self._tickets = {place: tickets for place, tickets in self._tickets.items() if tickets}
+        self._give_up_unused(has_unused)
+        if wants or not self._tickets:
+            self._expects_grant_until = 0.0
+        is_expected = time.monotonic() < self._expects_grant_until and room.fits(self._task)
+        if is_expected and lowest_priority is not None and max(self._tickets)[0] >= lowest_priority:
+            room.reserve(self.tasks, 1)
+        return wants
+
+    def _ask(self, free_places: int) -> None:
+        lanes, now, has_asked = self.lanes, time.time(), False
+        places = [(priority, group) for priority, groups in lanes.known.items() for group in groups]
+        count = max(min(self._lane_tickets, free_places // max(len(places), 1)), 1)
+        for priority, group in places:
+            tickets = self._tickets.setdefault((priority, group), [])
+            while len(tickets) < count:
+                tickets.append(self._client.ask(f"the task {self._task}", group, priority, now, self._wake))
+                has_asked = True
+            if lanes.is_window:
+                lanes.turns.advance(self.tasks, priority, lanes.turns.order(priority, {group: self.tasks})[0])
+                lanes.remove(priority, group, (self._task,))
+        if has_asked:
+            self.expect_grant()
+        elif lanes.is_window and places:
+            self._resting_until = time.monotonic() + REST_SECONDS
+            self._loop.call_later(REST_SECONDS * 1.1, self._wake)
+
+    def _give_up_unused(self, has_unused: bool) -> None:
+        if not has_unused:
+            self._unused_since = None
+        elif self._unused_since is None:
+            self._unused_since = time.monotonic()
+            self._loop.call_later(HOLD_SECONDS * 1.1, self._wake)
+        elif time.monotonic() >= self._unused_since + HOLD_SECONDS:
+            self._release_all()
+
+    def note_answer(self, want: Want, claimed: Claimed) -> None:
+        """Ask for more permits if a lane has further rows, and for none if it is empty."""
+        self._lane_tickets = min(2 * self._lane_tickets, LANE_TICKETS_MAX) if claimed.has_more else 1
+        for ticket in () if claimed.has_more else self._tickets.pop((want.priority, want.group), ()):
+            ticket.release()
+
+    def _release_all(self) -> None:
+        tickets, self._tickets = self._tickets, {}
+        self._unused_since, self._expects_grant_until = None, 0.0
+        for lane_tickets in tickets.values():
+            for ticket in lane_tickets:
+                ticket.release()
