@@ -358,6 +358,12 @@ class NativeBackend(BaseBackend):
         revision, more, rows = yield from self._query(body, _store.decode_range, timeout)
         return Rows(rows, more, revision)  # type: ignore[arg-type]
 
+    def range_keys(self, start: bytes, end: bytes, limit: int, timeout: float) -> Flow[tuple[list[bytes], bool, int]]:
+        """Like a linearizable :meth:`range`, without values. Returns keys, whether more follow, and the revision."""
+        body = messages.range_query(start, end, limit=limit, bytes_most=ANSWER_BYTES, keys_only=True)
+        revision, more, keys = yield from self._query(body, lambda data: _store.decode_range(data, True), timeout)
+        return keys, more, revision  # type: ignore[return-value]
+
     def count(self, start: bytes, end: bytes, local: bool, timeout: float) -> Flow[int]:
         """See :class:`~quorate.client.backend.Backend`."""
         body = messages.count_query(start, end, local=local)

@@ -1,0 +1,83 @@
+"""Claims rows by reading them first, where the store cannot move the first keys of a range by itself.
+
+Workers that read the same rows get in each other's way. After a lost claim, a worker therefore reads further ahead, and
+takes a random part of those rows. Its next request begins at the front again, so no row is passed over for long.
+"""
+
+from __future__ import annotations
+
+import heapq
+import random
+from typing import Final
+
+from quorate.api.core import Core
+from quorate.app.tasks.stores.interface import Claimed, Stored, Want
+from quorate.app.tasks.stores.keys_layout import layout_of
+from quorate.app.tasks.stores.keys_reads import Entry, get_keys, list_keys, load_rows
+from quorate.app.tasks.stores.keys_writes import commit, has_succeeded
+from quorate.client.flow import Flow
+from quorate.client.keys import prefix_end
+from quorate.errors import having_done
+from quorate.store.commands import compare, do_delete, do_put
+
+__all__ = ["claim_by_reading", "load_claimed"]
+
+SPREADS: Final = (1, 4, 8, 16, 16, 16)
+"""For each attempt, how many times the wanted rows it chooses from."""
+
+
+def claim_by_reading(core: Core, want: Want, stamp: bytes) -> Flow[Claimed]:
+    """Claim as many of the wanted rows as fit into one transaction."""
+    layout, service = layout_of(core.prefix), core.backend.capabilities
+    count = min(want.count, service.transaction_operations // 2)
+    for spread in SPREADS:
+        keys, has_more = yield from _list_first(core, want, count * spread)
+        if not keys:
+            return Claimed([], has_more)
+        first = random.randrange(0, len(keys), count)
+        chosen = keys[first : first + count]
+        existing = yield from get_keys(core, chosen)
+        conditions, operations, values, size = [], [], {}, 0
+        for home in (existing[key] for key in chosen if key in existing):
+            key, value = layout.claims + home.key[len(layout.waiting) :], stamp + home.value
+            if (size := size + len(value)) > service.value_max // 2 and values:
+                break
+            conditions.append(compare(home.key, "mod_revision", "==", home.mod_revision))
+            operations += do_delete(home.key), do_put(key, value)
+            values[key] = value
+        if values and has_succeeded(result := (yield from commit(core, conditions, operations))):
+            homes = [(key, value, result.revision) for key, value in values.items()]
+            return Claimed((yield from load_claimed(core, homes)), has_more or len(homes) < len(keys))
+    return Claimed([], True)
+
+
+def load_claimed(core: Core, homes: list[Entry]) -> Flow[list[Stored]]:
+    """Like :func:`load_rows`, with an error that does not deny the claim."""
+    with having_done("the tasks are claimed"):
+        return (yield from load_rows(core, homes))
+
+
+def _list_first(core: Core, want: Want, limit: int) -> Flow[tuple[list[bytes], bool]]:
+    """Return the first waiting keys of the wanted lanes, and whether more follow."""
+    layout = layout_of(core.prefix)
+    lanes, has_more = [], False
+    for task in want.tasks:
+        folder = layout.waiting + layout.lane_folder(want.priority, want.group, task)
+        page = yield from list_keys(core, folder, prefix_end(folder), limit)
+        if not page.keys:
+            has_more |= not (yield from _remove_marker(core, layout.marker(want.priority, want.group, task), folder))
+        lanes.append([(key[len(folder) :], key) for key in page.keys])
+        has_more |= page.has_more
+    keys = [key for _, key in heapq.merge(*lanes)]
+    return keys[:limit], has_more or len(keys) > limit
+
+
+def _remove_marker(core: Core, key: bytes, folder: bytes) -> Flow[bool]:
+    """Remove the marker of a lane that seems to be empty, and return whether it is. Each new row writes the marker."""
+    if (marker := (yield from core.backend.get(key, False, core.timeout))) is None:
+        return True
+    if (yield from list_keys(core, folder, prefix_end(folder), 1)).keys:
+        return False
+    is_unchanged = compare(key, "mod_revision", "==", marker.mod_revision)
+    yield from commit(core, [is_unchanged], [do_delete(key)])
+    return True
