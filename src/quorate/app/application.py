@@ -49,7 +49,8 @@ from quorate.app.sync import SyncRunning
 from quorate.app.tasks.children.pool import GRACE_SECONDS
 from quorate.app.tasks.intake.enqueuing import Enqueuer
 from quorate.app.tasks.queue import DEFAULT_QUEUE, TaskQueue, select_queues
-from quorate.app.tasks.slots import SLOTS_WITH_QUEUE, SLOTS_WITHOUT_QUEUE
+from quorate.app.tasks.service.component import TaskRuns
+from quorate.app.tasks.service.listing import find_runs
 from quorate.app.tasks.task import (
     AsyncTask,
     PlainTask,
@@ -65,7 +66,7 @@ from quorate.app.workflows.definition import (
     define_workflow,
     parse_retentions,
 )
-from quorate.app.workflows.operations.listing import RunListing, find_runs
+from quorate.app.workflows.operations.listing import RunListing
 from quorate.app.workflows.replay.program import Isolation, Transactions
 from quorate.app.workflows.workflow import Workflow, step
 from quorate.errors import ConfigError, InvalidArgument
@@ -78,7 +79,7 @@ if TYPE_CHECKING:
 __all__ = ["App"]
 
 
-_WORKFLOW_OPTIONS: Final = {"retention", "failed_retention", "min_retention", "slots", "where"}
+_WORKFLOW_OPTIONS: Final = {"retention", "failed_retention", "min_retention", "where"}
 _STEP_OPTIONS: Final = frozenset(inspect.signature(step).parameters)
 
 
@@ -306,7 +307,9 @@ class App:
 
         def decorate[W: type[Workflow[Any, Any]]](cls: W) -> W:
             retentions = parse_retentions(retention, failed_retention, min_retention)
-            self._define(define_workflow(self._declarer, cls, name, retentions, slots, check_labels(where), limit))
+            service = TaskRuns if "__quorate_queued__" in getattr(cls, "__dict__", ()) else None
+            labels = check_labels(where)
+            self._define(define_workflow(self._declarer, cls, name, retentions, slots, labels, limit, service))
             return cls
 
         return decorate if cls is None else decorate(cls)
@@ -328,17 +331,15 @@ class App:
         name: str | None = None,
         queue: TaskQueue | None = None,
         retention: Duration | None = None,
-        slots: int | None = None,
         grace: Duration | None = None,
         **options: Any,
     ) -> Any:
-        """Declare a :class:`~quorate.app.Task`, which is a workflow of one step: ``@app.task(timeout=60)``.
+        """Declare a :class:`~quorate.app.Task`, a function that workers run later: ``@app.task(timeout=60)``.
 
         * ``function``: the function. It runs at least once; a plain ``def`` runs in a thread.
         * ``name``: the name under which its runs are stored; by default that of the function.
         * ``queue``: the result of :meth:`queue`, which may set defaults for the other options; by default ``default``.
-        * ``retention``, ``failed_retention``, ``min_retention``, ``slots``, ``where``: as in :meth:`workflow`. Without
-          ``slots``, it keeps its stored number.
+        * ``retention``, ``failed_retention``, ``min_retention``, ``where``: as in :meth:`workflow`.
         * ``process``: run each attempt in a child process, which a timeout or a cancel ends. The function then cannot
           call components.
         * ``grace``: how long that child may clean up after :class:`Interrupted`, until it is killed; by default 3 s.
@@ -352,17 +353,15 @@ class App:
         if unknown := options.keys() - _STEP_OPTIONS - _WORKFLOW_OPTIONS:
             known = sorted([*TaskOptions.__annotations__, "transaction", "isolation"])
             raise ConfigError(f"@app.task has no option {min(unknown)}=: use one of {', '.join(known)}")
-        default_slots = SLOTS_WITHOUT_QUEUE if queue is None else SLOTS_WITH_QUEUE
         queue = self.queues[DEFAULT_QUEUE] if queue is None else queue
         if not isinstance(queue, TaskQueue) or self.queues.get(queue.name) is not queue:
             raise ConfigError(f"invalid queue={queue!r}: pass the result of app.queue(NAME) of the app {self.name}")
-        given = {"retention": retention, "slots": slots, "where": where, "process": process, "grace": grace}
+        given = {"retention": retention, "where": where, "process": process, "grace": grace}
         options |= {key: value for key, value in given.items() if value is not None}
         options = {**queue._defaults, **options}
         in_process, grace_seconds = bool(options.pop("process", False)), options.pop("grace", GRACE_SECONDS)
         if grace is not None and not in_process:
             raise ConfigError("grace= applies only to a child process: add process=True, or remove it")
-        has_slots, options = "slots" in options, {"slots": default_slots, **options}
         declare_workflow = self.workflow(**{key: options.pop(key) for key in _WORKFLOW_OPTIONS if key in options})
         step_decorator, grace_seconds = step(**options), to_seconds(grace_seconds, "grace")
 
@@ -378,7 +377,6 @@ class App:
                 )
             task._enqueuer = self._enqueuer
             queue._task_names[task] = declare_workflow(task.workflow).__name__
-            task.workflow.__quorate__.default_slots = None if has_slots else default_slots
             return task
 
         return decorate if function is None else decorate(function)

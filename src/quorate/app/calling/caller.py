@@ -17,20 +17,20 @@ from typing import Any, Final, NoReturn, final
 import msgspec
 
 from quorate._process.forks import after_fork
-from quorate.app.calling.arrival import WAIT_FOR_RUN_METHOD, wait_for_run
 from quorate.app.calling.home_loop import HomeLoop
 from quorate.app.calling.observed import ObservedCalls
 from quorate.app.calling.origin import origin_of
 from quorate.app.calling.outage_wait import OutageWait, begin_outage_wait
 from quorate.app.calling.pacing import START_OF_EXECUTE, Pacer
 from quorate.app.calling.reference import Calls, Reference, add_reference, reference_class
+from quorate.app.calling.servers import Servers
 from quorate.app.common.durations import CALL_TIMEOUT, DefaultTimeout
 from quorate.app.common.entropy import random_id
 from quorate.app.common.transient import is_transient
 from quorate.app.core._core import BaseCaller, Outgoing, StepContext
 from quorate.app.core.records.call_id import CallId, fingerprint
 from quorate.app.core.records.failures import ActivationFailed, FailedInOutage, MovedTo, decode_error
-from quorate.app.core.records.slots import Claim, place_of
+from quorate.app.core.records.slots import Claim, Slot, place_of
 from quorate.app.core.records.wire import CREDITS, PING, Call, End, Extra, Failure, HandOver, Message, Publish, Reply
 from quorate.app.model.context import MAYBE_WAITING, Context, current, read_only_refusal
 from quorate.app.model.definition import Definition
@@ -51,7 +51,6 @@ from quorate.errors import (
     Indeterminate,
     InvalidArgument,
     Moved,
-    NoSuchRun,
     NotHappened,
     Overloaded,
     QuorateError,
@@ -67,8 +66,8 @@ MOVED_SECONDS: Final = 0.1
 PUBLISH_SECONDS: Final = 5.0
 FORWARD_SECONDS: Final = 30.0
 """How long a cast waits for the next owner of its slot."""
-RUN_WAIT_SECONDS: Final = 30.0
-"""How long each attempt of a call from a workflow's ``run()`` waits for an enqueued task to get its run."""
+CONNECT_SECONDS: Final = 1.5
+"""How long a request to a task waits for a connection, if another worker could serve it."""
 HAND_OVER_SECONDS: Final = 2.0
 """How long the next owner of slots may take to claim them."""
 
@@ -89,6 +88,7 @@ class Caller(BaseCaller):
         self.home: Final = HomeLoop()
         self._watcher = watcher
         self._peers = peers
+        self._servers = Servers(watcher.table, peers)
         self._pacer = Pacer()
         self._pacer_of_attempts = Pacer()
         """The requests of attempts keep their turns during an outage, so other requests must not wait behind them."""
@@ -130,7 +130,7 @@ class Caller(BaseCaller):
         """Make a request to a run or a schedule when it has its turn; see ``pacing.py``."""
         reference, method, line, pacer = outgoing.reference, outgoing.method, None, self._current_pacer()
         if (start := START_OF_EXECUTE.get(method.function.__name__)) is None:
-            claim = self._table.claim(method.component, reference.slot)
+            claim = self.find_owner(reference.definition, reference.slot)
             worker = "" if claim is None else claim.worker
             line, outgoing.turn = pacer.enter(method.component, reference.key, worker, method.name == "start")
         elif not pacer.enter_execute():  # a start returns None, as `execute` does for a run that goes on
@@ -217,9 +217,6 @@ class Caller(BaseCaller):
         is_from_outage = wait is not None and await _is_refused_by_outage(outgoing.method, error, wait)
         if isinstance(error, CallFailed) and not isinstance(error, ActivationFailed) and not is_from_outage:
             raise error
-        if isinstance(error, NoSuchRun) and await self._wait_for_enqueued_task(outgoing):
-            outgoing.call = copy.copy(outgoing.call)
-            return
         # Other requests than starts may be refused for a lasting reason, such as too many unread signals.
         is_crowded_out = isinstance(error, Overloaded if outgoing.method.name == "start" else TooLate)
         if is_from_outage or (is_crowded_out and self._is_in_burst(outgoing)):
@@ -238,30 +235,54 @@ class Caller(BaseCaller):
             outgoing.successor = None
             await self._wait_for_owner(outgoing)
 
-    async def _wait_for_enqueued_task(self, outgoing: Outgoing) -> bool:
-        """Wait for the run of a task that a call from a workflow's ``run()`` did not find. Return whether it exists.
-
-        Such a call has no timeout. If enqueued rows remain, this raises Unreachable, and the workflow retries later.
-        """
-        reference, began = outgoing.reference, time.monotonic()
-        is_from_run = not outgoing.first_deadline  # for other callers, workflows/handle.py does the waiting
-        if not is_from_run or WAIT_FOR_RUN_METHOD not in reference.definition.methods:
-            return False
-        try:
-            has_run = await wait_for_run(reference, began + RUN_WAIT_SECONDS)
-        except NoSuchRun as error:
-            raise Unreachable(str(error)) from None
-        outgoing.deadline += time.monotonic() - began
-        return has_run
+    def find_owner(self, definition: Definition, slot: Slot) -> Claim | None:
+        """Return the claim of a slot. For a task, return one that stands for the worker to ask."""
+        return self._servers.choose(definition.name) if definition.is_task else self._table.claim(definition.name, slot)
 
     async def _wait_for_owner(self, outgoing: Outgoing) -> None:
-        if outgoing.claim is not None and self._is_in_burst(outgoing):
+        if outgoing.reference.definition.is_task:
+            await self._choose_server(outgoing)
+        else:
+            await self._wait_for_other_claim(outgoing, outgoing.claim)
+
+    async def _wait_for_other_claim(self, outgoing: Outgoing, claim: Claim | None) -> None:
+        if claim is not None and self._is_in_burst(outgoing):
             burst_deadline = self._current_pacer().burst_deadline
             outgoing.deadline = self._extend(outgoing.deadline, burst_deadline, outgoing.first_deadline)
         outgoing.deadline = await self._wait_for_claim(
-            outgoing.reference, outgoing.claim, outgoing.refusal, outgoing.deadline, outgoing.first_deadline,
+            outgoing.reference, claim, outgoing.refusal, outgoing.deadline, outgoing.first_deadline,
             outgoing.outage_wait,
         )  # fmt: skip
+
+    async def _choose_server(self, outgoing: Outgoing) -> None:
+        """Connect to a worker for a request to a task, and make it the request's ``successor``."""
+        servers, task, failed = self._servers, outgoing.reference.definition.name, outgoing.owner
+        if isinstance(outgoing.refusal, Indeterminate):  # see tasks/service/requests.py
+            outgoing.call.extra = outgoing.call.extra or Extra()
+            outgoing.call.extra.inherited = 1
+        while True:
+            if failed is not None:
+                servers.avoid(failed.worker)
+            server = servers.choose(task)
+            if failed is not None or server is None or time.monotonic() >= outgoing.deadline:
+                if server not in (None, failed) and servers.has_just_failed(server.worker, 2 * MOVED_SECONDS):
+                    await asyncio.sleep(MOVED_SECONDS)  # all workers fail, as in an outage
+                await self._wait_for_other_claim(outgoing, failed)
+                if (server := servers.choose(task)) is None:
+                    failed = None
+                    continue
+            outgoing.successor = server
+            if not servers.has_alternative(task):
+                return
+            try:
+                seconds = min(outgoing.deadline - time.monotonic(), CONNECT_SECONDS)
+                peer = self._peers.by_worker.get(server.worker) or await self._connect(server.worker, seconds)
+            except Unreachable as error:
+                failed, outgoing.refusal = server, self._check_retry(outgoing.method, error, outgoing.refusal)
+            else:
+                if peer is not self._peers.here:
+                    servers.watch(outgoing, peer)
+                return
 
     def _change_name(self) -> None:
         """Switch to a new caller name. The calls in flight keep the old one.
@@ -378,7 +399,7 @@ class Caller(BaseCaller):
         restarts_timeout = type(reference.timeout) is DefaultTimeout and self._awaits_owner(reference, claim)
         now = time.monotonic()
         until = deadline if claim is None and refusal is None else min(now + MOVED_SECONDS, deadline)
-        while now < until and not self._ended and self._table.claim(reference.definition.name, reference.slot) == claim:
+        while now < until and not self._ended and self.find_owner(reference.definition, reference.slot) == claim:
             await self._watcher.change(until - now)
             now = time.monotonic()
         if restarts_timeout:
@@ -434,6 +455,8 @@ class Caller(BaseCaller):
                 "worker with `quorate app run MODULE:APP`"
             )
         workers = [worker for worker in workers if worker.offers[name].where != NOT_DEDICATED]
+        if reference.definition.is_task:
+            return refusal or Unreachable(f"{reference}: no worker answered in time; see `quorate app status {app}`")
         if not workers and not reference.definition.is_internal:
             return Unreachable(f"{reference}: only dedicated workers have {name}; start one without --dedicated")
         missing = [sorted(set(worker.offers[name].where) - set(worker.labels)) for worker in workers]
@@ -514,7 +537,7 @@ class Caller(BaseCaller):
         self, reference: Reference, method: Method, arguments: bytes, answers: asyncio.Queue[Answer]
     ) -> tuple[Peer, Call, Answer]:
         """Start a stream and wait for its first answer."""
-        name, slot = reference.definition.name, reference.slot
+        slot = reference.slot
         now = time.monotonic()
         deadline = first_deadline = now + reference.timeout
         context = current.get()
@@ -527,7 +550,7 @@ class Caller(BaseCaller):
             now, deadline = time.monotonic(), wait.adjust(deadline, reference.timeout)
         refusal: QuorateError | None = None
         while True:
-            claim = self._table.claim(name, slot)
+            claim = self.find_owner(reference.definition, slot)
             if claim is not None:
                 call = msgspec.structs.replace(call, epoch=claim.epoch, seconds=deadline - now, sent_at=now)
                 try:

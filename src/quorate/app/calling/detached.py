@@ -46,9 +46,7 @@ def _attach(reference: Reference) -> Reference:
     """Return a copy of the reference that is bound to the running app."""
     definition = reference.definition
     runtime = definition.runtime()
-    # A task learns its number of slots when the process connects.
-    slot = reference.slot if definition.default_slots is None else definition.slot_of(reference.key)
     attached: Reference = runtime.reference(
-        definition, reference.key, slot, reference.timeout, reference.idempotency_key
+        definition, reference.key, reference.slot, reference.timeout, reference.idempotency_key
     )
     return attached

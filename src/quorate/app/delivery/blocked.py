@@ -7,10 +7,10 @@ import functools
 from collections.abc import Callable, Iterator
 from typing import Final, final
 
-from quorate.app.core.records.slots import Claim, SlotId
+from quorate.app.core.records.slots import SlotId
+from quorate.app.core.records.tasks import TASK
 from quorate.app.delivery.scheduler import retry_pause
 from quorate.app.delivery.work import Prevented, Queue, WorkItem
-from quorate.app.placement.table import Worker
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.environment import Environment
 from quorate.app.state.store import Address
@@ -35,7 +35,7 @@ class BlockedQueues:
         self._environment = environment
         self._table = watcher.table
         self._wake = wake
-        self._by_slot: dict[SlotId, tuple[tuple[Claim | None, Worker | None], dict[Queue, None]]] = {}
+        self._by_slot: dict[SlotId, tuple[object, dict[Queue, None]]] = {}
         """For each slot: its claim and its worker when a queue first blocked on it, and the blocked queues."""
         self._count = 0
         watcher.listen(self._placement_changed)
@@ -43,7 +43,9 @@ class BlockedQueues:
     def __iter__(self) -> Iterator[Queue]:
         return iter([queue for _, queues in self._by_slot.values() for queue in queues])
 
-    def _placement(self, slot_id: SlotId) -> tuple[Claim | None, Worker | None]:
+    def _placement(self, slot_id: SlotId) -> object:
+        if self._table.declarations.get(slot_id[0]) == TASK:
+            return self._table.worker_changes
         claim = self._table.claim(*slot_id)
         return claim, None if claim is None else self._table.workers.get(claim.worker)
 

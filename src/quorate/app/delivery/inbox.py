@@ -160,7 +160,7 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
         """
         if self.extra.sender is None:
             return "the message does not name its sender, so it may be a late copy; it was not run"
-        if await is_in_outbox(key, Address(*self.extra.sender), self.extra.message, self.id.caller):
+        if await is_in_outbox(key.slot.storage, Address(*self.extra.sender), self.extra.message, self.id.caller):
             return ""
         return "this is a late copy of a message that has left its outbox; it was not run again"
 

@@ -152,7 +152,8 @@ class Outbox(WorkKind):
     def find_owner(self, receiver: Address, method: str) -> Claim | Absent:
         """Return the claim of a receiver's slot, or why no worker can take a message for this method now."""
         component, slot = receiver.component, receiver.slot
-        definition, claim = self.definitions.get(component), self.table.claim(component, slot)
+        definition = self.definitions.get(component)
+        claim = None if definition is None else self.caller.find_owner(definition, slot)
         worker = None if claim is None else self.table.workers.get(claim.worker)
         offer = None if worker is None else worker.offers.get(component)
         if definition is None or method not in definition.methods:
@@ -188,16 +189,20 @@ class Outbox(WorkKind):
             await self._set_aside(state, item, Changes(), entries[0], messages[0], holds_pair=True)
             return Done(len(entries) > 1)
         sender = (*item.owned.slot_id, item.key)
-        calls = self._prepare(sender, receiver, entries, messages, item.owned.state.since, now)
+        definition = self.definitions[receiver.component]
+        # A task keeps no sequence numbers, so it needs its messages one at a time to get them in order.
+        batch = messages[:1] if definition.is_task else messages
+        calls = self._prepare(sender, receiver, entries, batch, item.owned.state.since, now)
         try:
-            outcomes = await self.caller.send_once(owner, calls)
+            sending = self._send_to_task(definition, calls[0]) if definition.is_task else None
+            outcomes = await (sending or self.caller.send_once(owner, calls))
         except QuorateError as error:
             outcomes = [error]
         changes = Changes()
         verdict: Verdict = Done(len(outcomes) < len(entries))
         for entry, message, outcome in zip(entries, messages, outcomes, strict=False):
             if isinstance(outcome, QuorateError):
-                verdict = self._judge(state, changes, entry, message, outcome, owner)
+                verdict = self._judge(state, changes, entry, message, outcome, None if definition.is_task else owner)
                 break
             is_skipped = _decode_is_skipped(outcome)  # then the receiver refuses those behind it
             if is_skipped and message.failures:
@@ -211,6 +216,11 @@ class Outbox(WorkKind):
         if changes:
             await self._commit(state, receiver, changes)
         return verdict
+
+    async def _send_to_task(self, task: Definition, call: Call) -> list[msgspec.Raw | QuorateError]:
+        """Send a message to a worker that declares a task, and to another one if that fails."""
+        reference = self.caller.reference(task, call.key, 0, call.seconds)
+        return [await self.caller.send(reference, task.methods[call.method.partition(".")[2]], call)]
 
     async def _commit(self, state: KeyState, receiver: Address, changes: Changes) -> None:
         if self.relays and (note := self.relays.get(state.address.component)):
@@ -259,8 +269,9 @@ class Outbox(WorkKind):
         return calls
 
     def _judge(
-        self, state: KeyState, changes: Changes, entry: Entry, message: StoredMessage, error: QuorateError, owner: Claim
-    ) -> Verdict:
+        self, state: KeyState, changes: Changes, entry: Entry, message: StoredMessage, error: QuorateError,
+        owner: Claim | None,
+    ) -> Verdict:  # fmt: skip
         """Return the result of an attempt that ended with an error, and record a counted failure in ``changes``."""
         storage = state.slot.storage
         now = storage.clock.now()

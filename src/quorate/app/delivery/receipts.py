@@ -18,7 +18,7 @@ import msgspec
 
 from quorate.app.core._core import Changes
 from quorate.app.core.records.messages import Receipt, StoredMessage
-from quorate.app.state.key import KeyState
+from quorate.app.state.key import KeyState, Storage
 from quorate.app.state.store import Address, Entry
 from quorate.client.keys import prefix_end
 
@@ -43,9 +43,8 @@ def _next_look(state: KeyState) -> float:
     return (math.ceil(state.slot.storage.clock.now() / RELEASE_SECONDS) + 1) * RELEASE_SECONDS
 
 
-async def is_in_outbox(state: KeyState, sender: Address, name: bytes, id: str) -> bool:
+async def is_in_outbox(storage: Storage, sender: Address, name: bytes, id: str) -> bool:
     """Return whether a message still waits. The receiver must have looked for its receipt before."""
-    storage = state.slot.storage
     entry = await storage.read(storage.store.get(sender, "message", name))
     return entry is not None and msgspec.msgpack.decode(entry.value or b"", type=StoredMessage).id == id
 

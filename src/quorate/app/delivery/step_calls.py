@@ -31,7 +31,7 @@ from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
 from quorate.errors import CallFailed, InvalidArgument, Moved, NoSuchRun, Overloaded, QuorateError
 
-__all__ = ["DIFFERENT", "ERASED", "SKIPPED", "StepCall", "verdict_of"]
+__all__ = ["DIFFERENT", "ERASED", "SKIPPED", "StepCall", "encode_verdict", "verdict_of"]
 
 SKIPPED: Final = 127
 ERASED: Final = 126
@@ -43,7 +43,8 @@ A skip contains the reason that the run gave, and ``DIFFERENT`` the field that d
 _CREATED: Final = msgspec.Raw(msgspec.msgpack.encode(True))
 
 
-def _encode_verdict(code: int, data: bytes = b"") -> msgspec.Raw:
+def encode_verdict(code: int, data: bytes = b"") -> msgspec.Raw:
+    """Return an answer that is not a result."""
     return msgspec.Raw(msgspec.msgpack.encode(msgspec.msgpack.Ext(code, data)))
 
 
@@ -79,11 +80,15 @@ class StepCall(Incoming):
         self._poison = poison
         self._table = table
 
-    async def _find_earlier(self, state: StateView) -> Any:
+    def check_sender(self) -> None:
+        """Raise Moved for a call from a former owner of the run."""
         assert self.extra.sender is not None, "a run names itself"
         claim = self._table.claim(*self.extra.sender[:2])
         if claim is None or claim.epoch != self.extra.after:  # a later owner may have settled the call long ago
             raise Moved("the run that made this call does not belong to its worker any more")
+
+    async def _find_earlier(self, state: StateView) -> Any:
+        self.check_sender()
         if self.extra.skip:  # its arguments are the reason
             self.id.arguments = b""
         elif start := state.definition.methods.get("start"):
@@ -92,9 +97,9 @@ class StepCall(Incoming):
         try:
             earlier = await super()._find_earlier(state)
         except CallFailed:
-            return await self._answer_repeated_start(state) if is_start else _encode_verdict(ERASED)
+            return await self._answer_repeated_start(state) if is_start else encode_verdict(ERASED)
         except InvalidArgument:
-            return _encode_verdict(DIFFERENT, self.id.difference.encode())
+            return encode_verdict(DIFFERENT, self.id.difference.encode())
         self.id.keeps_no_result = is_start and not state.key.latest.value
         return earlier
 
@@ -103,8 +108,8 @@ class StepCall(Incoming):
         try:
             difference = await run._compare_repeated_start(*self.method.decode_arguments(self.call.arguments)[:2])
         except NoSuchRun:
-            return _encode_verdict(ERASED)
-        return _CREATED if difference is None else _encode_verdict(DIFFERENT, difference.encode())
+            return encode_verdict(ERASED)
+        return _CREATED if difference is None else encode_verdict(DIFFERENT, difference.encode())
 
     async def _run_method(self, component: Component[Any], state: StateView) -> Any:
         if self.extra.skip:
@@ -136,7 +141,7 @@ class StepCall(Incoming):
             raise Refused(exceptions.capture(error, f"{state.key.shown}: {self.name}()", has_caller=True)) from None
 
     def _encode(self, result: Any) -> bytes:
-        return bytes(_encode_verdict(SKIPPED, self.call.arguments)) if self.extra.skip else super()._encode(result)
+        return bytes(encode_verdict(SKIPPED, self.call.arguments)) if self.extra.skip else super()._encode(result)
 
     def answer(self, result: Any, error: QuorateError | None) -> None:
         """See :class:`Invocation`. A call that can never finish counts as failed, or its run would retry forever."""

@@ -35,7 +35,7 @@ from quorate.app.http.results import json_encoder, wrap_at_to_conceal
 from quorate.app.limits.records import check_group
 from quorate.app.model.allow import Allow, HttpCall
 from quorate.app.model.context import READ_ONLY, headers
-from quorate.app.workflows.operations.listing import find_runs
+from quorate.app.tasks.service.listing import find_runs
 from quorate.app.workflows.outputs import Retried
 from quorate.errors import (
     AccessDenied,
@@ -269,9 +269,6 @@ class RouteHandler:
                 result = run.result(timeout=parsed.wait)
                 value = await (until_shutdown(result) if parsed.wait else result)
                 return Response(self._encode(value), media_type=_JSON)
-            except NoSuchRun:
-                if self._operation.task is None or parsed.wait >= self._timeout:
-                    raise  # if the wait for a task was short, status() below waits longer for its run
             except QuorateError as error:
                 if not is_transient(error):
                     raise

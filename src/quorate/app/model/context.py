@@ -31,6 +31,14 @@ TRACE_BYTES_MAX: Final = 16384
 """Trace headers have a separate limit, because the W3C allows 8,192 bytes of baggage alone."""
 
 
+@dataclass(slots=True)
+class Waits:
+    """What an attempt does while it waits for the result of a run."""
+
+    lending_place: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+    """The engine of tasks sets this, so that the awaited run can have the attempt's place in the worker."""
+
+
 @dataclass(frozen=True, slots=True)
 class Runtime:
     """The parts of the running app that user code needs."""
@@ -44,6 +52,7 @@ class Runtime:
     search: Callable[[Any, Any], Awaitable[Any]]
     """Sends a request of ``model/search.py`` to a worker, and returns the answer as the given type."""
     outages: OutageDetector = field(default_factory=OutageDetector)
+    waits: Waits = field(default_factory=Waits)
 
 
 @contextlib.contextmanager

@@ -16,6 +16,7 @@ import msgspec
 from quorate.app.common.durations import Duration, to_seconds
 from quorate.app.core._core import KEY_BYTES_MAX, BaseDefinition, slot_of
 from quorate.app.core.records.slots import Declaration, Offer, Slot
+from quorate.app.core.records.tasks import TASK
 from quorate.app.model.attributes import StateAttributes
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime, current
@@ -114,9 +115,10 @@ class Definition(BaseDefinition):
         self.name = str.__str__(name or cls.__name__)  # a member of an Enum would be formatted with its class
         self.may_be_renamed: Final = self._is_users_class and name is None and state == "store"
         """Whether a new name of the class would hide its stored state."""
-        self.declaration = declaration
-        self.default_slots: int | None = None
-        """For a task without ``slots=``: the number that it gets if the app has not stored one."""
+        self.declaration: Final = declaration
+        self.is_task: Final = declaration == TASK
+        """Whether any worker serves all keys, which need neither slots nor activations; see ``tasks/service/``."""
+        self.has_keys: Final = declaration.kind == "sharded" or self.is_task
         self.passivate: Final = to_seconds(passivate, "passivate", may_be_infinite=True)
         self.state: StateMode = state
         self.max_active: Final = max_active
@@ -137,7 +139,7 @@ class Definition(BaseDefinition):
                 f"{self.name} has state={state!r}, so nothing is stored that could expire: remove expire="
             )
         self.key_type: Final = _key_type(cls)
-        if declaration.kind != "sharded" and self.key_type is not type(None):
+        if not self.has_keys and self.key_type is not type(None):
             raise ConfigError(f"{self.name} has one activation and no key: derive it from Component[None]")
         if declaration.kind == "sharded" and self.key_type is type(None):
             raise ConfigError(f"{self.name} is sharded by its key: derive it from Component[str] or another key type")
@@ -149,7 +151,7 @@ class Definition(BaseDefinition):
                 f"{self.name} cannot have the index {next(iter(self.indexes))}: only sharded components with "
                 "state='store' have keys to find"
             )
-        self.is_always_active: Final = declaration.kind != "sharded"
+        self.is_always_active: Final = not self.has_keys
         """Whether an activation exists as long as a worker owns the slot, and not only while the key is used."""
         self.is_daemon: Final = declaration.kind.startswith("daemon")
         self.has_reminders: Final = cls.on_reminder is not Component.on_reminder
@@ -325,12 +327,6 @@ class Definition(BaseDefinition):
         is_inside = context is not None and context.runtime.extensions is self.app.extensions
         return context.runtime if is_inside and context is not None else self.app.runtime()
 
-    def follow_slots(self, stored: Declaration | None) -> None:
-        """Let a task without ``slots=`` use the number in its stored declaration."""
-        if self.default_slots is not None:
-            self._text_slots = self.default_slots if stored is None else stored.slots
-            self.declaration = Declaration(self.declaration.kind, self._text_slots)
-
     def slot_of(self, key: bytes) -> int:
         """Return the slot of a key."""
         return slot_of(key, self.declaration.slots)
@@ -354,7 +350,7 @@ class Definition(BaseDefinition):
 
 def describe(definition: Definition, key: bytes, slot: Slot = 0) -> str:
     """Return a component's name and key for messages: ``Cart 'anna'``."""
-    if definition.declaration.kind == "sharded":
+    if definition.has_keys:
         try:
             return f"{definition.name} {key.decode() if definition.key_type is str else definition.decode_key(key)!r}"
         except ValueError:  # the caller declares another key type

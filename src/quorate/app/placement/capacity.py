@@ -119,7 +119,7 @@ class SessionCapacity:
         return (
             f"the app has too many slots for one worker: they need {sum(self._sizes.values()):,} {self._bound.unit}, "
             f"and it has room for {self._room:,}: {self._bound.describe()}. "
-            "Give tasks a queue= or slots=8, and components fewer slots; for those that have run before, also stop "
+            "Give components and workflows fewer slots; for those that have run before, also stop "
             f"the app and run `quorate app migrate APP --slots NAME=8`. Or {self._bound.how_to_raise}"
         )
 

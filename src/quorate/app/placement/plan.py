@@ -333,7 +333,7 @@ class Placer:
         else:
             kinds = {name: declaration.kind for name, declaration in self.declarations.items()}
             changed = [name for name, kind in kinds.items() if kind in _PLANNED_KINDS]
-            self._daemons = [name for name, kind in kinds.items() if kind not in _PLANNED_KINDS]
+            self._daemons = [name for name, kind in kinds.items() if kind.startswith("daemon")]
         self._worker_changes, self._component_changes = table.worker_changes, table.component_changes
         return changed
 

@@ -487,11 +487,8 @@ class Table:
         return set(offer.where) <= set(worker.labels) or self._stands_by(worker, offer)
 
     def _stands_by(self, worker: Worker, offer: Offer) -> bool:
-        """Return whether a worker that lacks the labels of a component owns its slots as a last resort.
-
-        The owner of a task that it may not execute only stores it.
-        """
-        return offer.is_standby if offer.task is None or worker.dedicated else True
+        """Return whether a worker serves a component without having its labels. Any worker takes requests to tasks."""
+        return offer.is_standby or offer.task is not None
 
     def is_undeclared(self, component: str) -> bool:
         """Return whether a stored component is missing from the code of all workers. False while no worker runs."""

@@ -134,6 +134,8 @@ class Host(BaseHost):
 
         The key's next activation waits for it, even if the slot was lost and regained meanwhile.
         """
+        self.serve_task: Callable[[Incoming], None] | None = None
+        """Takes the requests to tasks, which have no slots; see ``tasks/service/``."""
         self._forwarding: set[asyncio.Task[None]] = set()
         self._parked: dict[SlotId, list[Incoming]] = {}
         self._activation_limits: dict[str, asyncio.Semaphore] = {}
@@ -195,11 +197,17 @@ class Host(BaseHost):
         return activation is not None and bool(activation.is_crowded)
 
     def _hold_back(self, owned: OwnedSlot | None, incoming: Incoming) -> bool:
-        """Refuse or park a call for a slot that is not settled here. Return False if it is served nevertheless."""
+        """Refuse or park a call for a slot that is not settled here. Return False if it is served nevertheless.
+
+        A call of a task also gets here, because nobody owns a slot of it.
+        """
         call = incoming.call
         slot_id = (incoming.method.component, call.slot)
         if not self.is_alive() or (owned is not None and owned.epoch > call.epoch):
             raise self.moved_error(incoming)
+        if self.serve_task is not None and self.definitions[slot_id[0]].is_task:
+            self.serve_task(incoming)
+            return True
         if owned is None or owned.epoch < call.epoch:  # unless it is lost, the caller has seen the claim first
             if call.epoch <= self._lost.get(slot_id, (0, None))[0]:
                 raise self.moved_error(incoming)

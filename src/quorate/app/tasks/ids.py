@@ -17,7 +17,7 @@ from quorate.app.workflows.journal.records import compute_step_id
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.values import models
 
-__all__ = ["depends_on_input", "new_id"]
+__all__ = ["depends_on_input", "is_id_random", "new_id"]
 
 _counting: Final = threading.Lock()
 """Guards the counts of starts, which the threads of one attempt share."""
@@ -31,9 +31,17 @@ def depends_on_input(context: Context | None) -> bool:
     return isinstance(context, (StepContext, JobContext))
 
 
+def is_id_random(context: Context | None) -> bool:
+    """Return whether :func:`new_id` draws a random id, because Quorate does not repeat the code."""
+    if context is None or context in _inherited_contexts:  # all forks of an attempt would derive the same ids
+        return True
+    is_idempotent = isinstance(context, Incoming) and context.call_id is not None
+    return not (is_idempotent or isinstance(context, (RunContext, StepContext, JobContext)))
+
+
 def new_id(context: Context | None, task: str, codec: Codec, input: Any) -> str:
     """Return the id for a run of ``task``. ``input`` is None if the code asks for the id before it has arguments."""
-    if context is None or context in _inherited_contexts:  # all forks of an attempt would derive the same ids
+    if is_id_random(context):
         return new_message_id()
     if isinstance(context, RunContext):
         replay = context.replay
@@ -48,6 +56,5 @@ def new_id(context: Context | None, task: str, codec: Codec, input: Any) -> str:
             number = counts[digest] = counts.get(digest, -1) + 1
         scope = context.run_id if isinstance(context, JobContext) else compute_step_id(*context.step)
         return fingerprint(scope, task, digest, number)
-    if isinstance(context, Incoming) and context.call_id is not None:
-        return context.derive_id(f"{task}.at")
-    return new_message_id()
+    assert isinstance(context, Incoming), "no other code is repeated"
+    return context.derive_id(f"{task}.at")

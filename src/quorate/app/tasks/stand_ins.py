@@ -14,8 +14,8 @@ from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.methods import call
 from quorate.app.placement.table import Table
+from quorate.app.tasks.service.component import TaskRuns
 from quorate.app.workflows.journal.records import StartOptions
-from quorate.app.workflows.operations.leasing import TaskRuns
 
 __all__ = ["DefinitionsWithStandIns", "is_stand_in", "stand_in_definition"]
 

@@ -1,4 +1,7 @@
-"""Implements ``@app.task`` as a workflow with one step. The workflow's input holds the function's arguments."""
+"""Implements ``@app.task``. A task is declared and called as a workflow of one step, whose input has the arguments.
+
+That class is never replayed: a run of the task is a row, which ``execution/`` executes and ``service/`` serves.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +30,7 @@ from quorate.app.common.durations import CALL_TIMEOUT, Duration, to_seconds
 from quorate.app.common.variables import DirectCall, direct_call
 from quorate.app.core._core import new_message, new_message_id
 from quorate.app.core.records.messages import StoredMessage
+from quorate.app.core.records.tasks import RANDOM_ID_SLOT
 from quorate.app.limits.limit import Limit
 from quorate.app.model.context import current
 from quorate.app.model.function_types import FunctionTypes
@@ -34,9 +38,9 @@ from quorate.app.model.functions import resolve
 from quorate.app.model.introspection import read_signature
 from quorate.app.model.methods import Method, call, without_parameters
 from quorate.app.model.resources import RESOURCE
-from quorate.app.model.retry import Retry
+from quorate.app.model.retry import Retry, mark_retried
 from quorate.app.tasks.children.pool import GRACE_SECONDS, run_in_process
-from quorate.app.tasks.ids import depends_on_input, new_id
+from quorate.app.tasks.ids import depends_on_input, is_id_random, new_id
 from quorate.app.tasks.intake.enqueuing import Enqueuer, Enqueuing, Recorder
 from quorate.app.tasks.queue import TaskQueue
 from quorate.app.tasks.variadic import VariadicParameters, is_variadic
@@ -186,6 +190,16 @@ class Task[**P, R]:
         )  # fmt: skip
         base = types.GenericAlias(Workflow, (input_type, self._types.result))
         return types.new_class(name, (base,), exec_body=lambda body: body.update(members, __module__=__name__))
+
+    def _check_wait_for(self, awaited: Task[Any, Any]) -> None:
+        """Raise ConfigError if this task waits for a task of its declared queue. Such waits could fill the queue."""
+        if self.queue is not None and self.queue is awaited.queue and self.queue.concurrency is not None:
+            error = ConfigError(
+                f"the task {self.workflow.__name__} waits for {awaited.workflow.__name__}, and meanwhile counts toward "
+                f"the concurrency of their queue {self.queue.name}: let a workflow that no task awaits execute both, "
+                "or use another queue"
+            )
+            raise mark_retried(error, False)  # each attempt would end in the same way
 
     def _arguments_in(self, input: Any) -> dict[str, Any]:
         """Return the value of each parameter in a decoded input."""
@@ -404,6 +418,8 @@ class TaskHandle[**P, R]:
     def _get_or_create_run(self, input: Any = None) -> WorkflowHandle[Any, R]:
         if self._run is None:
             self._run = self._handle_of(new_id(self._context, self._task.method.component, self._task._codec, input))
+            if is_id_random(self._context):
+                self._run.slot = RANDOM_ID_SLOT
         return self._run
 
     def _handle_of(self, id: str) -> WorkflowHandle[Any, R]:
@@ -502,16 +518,12 @@ class TaskHandle[**P, R]:
         return self.run.result(timeout=timeout, missing=missing)
 
     def status(self) -> Coroutine[Any, Any, WorkflowStatus]:
-        """Return the status of the run.
-
-        If the run does not exist, wait until earlier calls of ``enqueue`` for this task have become runs. Raises
-        NoSuchRun if the run is still missing then, or after the timeout.
-        """
+        """Return the status of the run. Raises NoSuchRun."""
         return self.run.status()
 
     @_forward_to_workflow_handle
     def cancel(self) -> Coroutine[Any, Any, None]:
-        """Cancel the run. Does nothing if it has ended. Raises NoSuchRun as :meth:`status` does."""
+        """Cancel the run. Does nothing if it has ended. Raises NoSuchRun for an unknown id."""
         return self.run.cancel()
 
     @_forward_to_workflow_handle
@@ -573,7 +585,6 @@ class TaskDefaults(TypedDict, total=False):
     retention: Duration
     failed_retention: Duration | None
     min_retention: Duration | None
-    slots: int
     where: Sequence[str]
     process: bool
     grace: Duration

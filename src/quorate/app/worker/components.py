@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, final
+from typing import TYPE_CHECKING, Any, Final, final
 
 from quorate.app.cleanup.expiry import ExpiryScan
 from quorate.app.cleanup.sweeps import Sweeps
@@ -32,8 +32,15 @@ from quorate.app.state.key import Storage
 from quorate.app.stats.problems import Problems
 from quorate.app.stats.sentry import SentryScopes, uses_sentry
 from quorate.app.stores.binding import Binding
+from quorate.app.tasks.parents import ParentMail
+from quorate.app.tasks.service.component import ServiceParts
+from quorate.app.tasks.service.server import TaskService
+from quorate.app.tasks.service.waiting import EndWaiters
 from quorate.app.tasks.stand_ins import DefinitionsWithStandIns
 from quorate.app.worker.setup import WorkerSetup
+
+if TYPE_CHECKING:
+    from quorate.app.tasks.engine import TaskEngine
 
 __all__ = ["WorkerComponents"]
 
@@ -90,6 +97,19 @@ class WorkerComponents:
         """Assign the resources to a new instance of a component."""
         for name, resource in self._attributes[definition].items():
             setattr(component, name, resource)
+
+    def serve_tasks(self, engine: TaskEngine) -> ParentMail:
+        """Answer the requests to tasks from their rows, and send the outcomes of tasks to their parents."""
+        setup, environment, editor = self._setup, self.host.environment, engine.editor
+        mail = ParentMail(editor, setup.caller, setup.client, setup.watcher.table, self.tasks)
+        waiters = EndWaiters(editor, setup.watcher.table, environment.deadlines, setup.get_name)
+        engine.hints.listeners.append(waiters.note_hint)
+        starts, offsets = engine._engine.run_starts, environment.clock_offsets
+        parts = ServiceParts(editor, waiters, mail, engine.explain_wait, starts, lambda: offsets.median)
+        service = TaskService(self.host, parts)
+        setup.stack.push_async_callback(service.close)
+        self.host.serve_task, setup.runtime.waits.lending_place = service.receive, engine.executor.lending_place
+        return mail
 
     def open_indexes(self, binding: Binding, client: IndexClient) -> IndexWriter:
         """Return the writer that keeps the indexes of these components up to date."""

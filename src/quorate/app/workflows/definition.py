@@ -11,6 +11,7 @@ from quorate._switches import refuse_boolean
 from quorate.app.common.durations import Duration, to_seconds
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.core.records.slots import Declaration, Retentions
+from quorate.app.core.records.tasks import TASK
 from quorate.app.limits.limit import Limit
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.index import Index
@@ -20,7 +21,6 @@ from quorate.app.workflows.handle import Signal, WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.operations.answers import scope_of_signal
 from quorate.app.workflows.operations.component import Runs
-from quorate.app.workflows.operations.leasing import TaskRuns
 from quorate.app.workflows.outputs import Output
 from quorate.app.workflows.replay.program import POLICY, Program
 from quorate.app.workflows.workflow import Workflow
@@ -36,7 +36,7 @@ IDLE_SECONDS: Final = 10.0
 _INTERNAL_METHODS: Final = (
     "on_reminder", "child_ended", "entries", "repair", "resume_with", "terminate", "add_items", "last_items", "admit",
     "record", "has_token", "preview", "rejoin", "check_child", "begins_again", "has_input",
-    "needs_mark", "child_completed", "take", "check_times", "store_entry", "awaits_attempt", "arrival", "cancel_child",
+    "needs_mark", "child_completed", "cancel_child",
 )  # fmt: skip
 """Middleware and observers are not called for these methods."""
 _UNRESERVED_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_execute", "__getattr__"}
@@ -68,9 +68,12 @@ def parse_retentions(
 
 def define_workflow(
     app: Declarer, cls: type[Workflow[Any, Any]], name: str | None, retentions: Retentions, slots: int,
-    where: tuple[str, ...], limit: Limit | None,
+    where: tuple[str, ...], limit: Limit | None, service: type[Any] | None = None,
 ) -> Definition:  # fmt: skip
-    """Check a workflow class, and return the definition of the component that serves its runs. Raises ConfigError."""
+    """Check a workflow class, and return the definition of the component that serves its runs. Raises ConfigError.
+
+    For a task, ``service`` is the class that takes the place of :class:`Runs`.
+    """
     types = _check_class(cls)
     if not isinstance(slots, int) or not 1 <= slots <= SLOTS_MAX:
         raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
@@ -114,12 +117,11 @@ def define_workflow(
         members[method.__name__] = _idempotent_call(starts_run(method, of_task=of_task))
     # Index the runs by their group= only if the workflow uses limits. Other workflows rarely use groups, and should not
     # pay for the index.
-    if limit is not None or program.step_limits:
+    if service is None and (limit is not None or program.step_limits):
         members["by_group"] = Index(RunRecord, _by_group_value)
-    component = type(cls.__name__, (TaskRuns if program.queued else Runs,), members)
-    definition = Definition(
-        app, component, Declaration("sharded", slots), name=name, passivate=IDLE_SECONDS, where=where
-    )
+    component = type(cls.__name__, (service or Runs,), members)
+    declaration = Declaration("sharded", slots) if service is None else TASK
+    definition = Definition(app, component, declaration, name=name, passivate=IDLE_SECONDS, where=where)
     definition.key_scopes["signal"] = lambda head, signal, value: scope_of_signal(head, signal.name)
     tuple_types = {name: GenericAlias(tuple, (Any, type)) for name, type in signals.items()}
     definition.argument_types["signal"] = lambda signal, value: tuple_types.get(getattr(signal, "name", ""), Any)
@@ -127,7 +129,8 @@ def define_workflow(
         program.task._types if program.task else types_of(f"{program.name}.start()", start, app.extensions.codec)
     )
     program.start_types.check_declaration()
-    app.extensions.hidden.update((definition.name, method) for method in _INTERNAL_METHODS)
+    hidden = (*_INTERNAL_METHODS, *getattr(service, "__quorate_hidden__", ()))
+    app.extensions.hidden.update((definition.name, method) for method in hidden)
     cls.__quorate__ = definition
     return definition
 

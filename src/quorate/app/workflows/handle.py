@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, final, 
 
 import msgspec
 
-from quorate.app.calling.arrival import wait_for_run
 from quorate.app.calling.origin import origin_of
 from quorate.app.calling.outage_wait import begin_outage_wait, within_timeout
 from quorate.app.calling.reference import Reference
@@ -29,7 +28,7 @@ from quorate.app.model.clock import outside_clock
 from quorate.app.model.context import current
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import Method, read
-from quorate.app.model.retry import backoff, mark_retried
+from quorate.app.model.retry import backoff
 from quorate.app.state.view import StateView
 from quorate.app.values.codec import Codec
 from quorate.app.workflows.journal import old_rules
@@ -169,24 +168,9 @@ def _message_with_options(run: object, sender: StateView, input: Any, **options:
     return msgspec.structs.replace(message, method="start_with")
 
 
-def _call_existing(run: WorkflowHandle[Any, Any], name: str, *arguments: Any) -> Coroutine[Any, Any, Any]:
-    """Make a request that needs the run to exist. If the run is an enqueued task, wait for its start.
-
-    Inside ``run()``, the request is a step, and the step's attempt does the waiting.
-    """
-    if run._program.task is None or isinstance(current.get(), RunContext):
-        return run._call(name, *arguments)  # type: ignore[no-any-return]
-    return _call_task(run, name, arguments)
-
-
-async def _call_task(run: WorkflowHandle[Any, Any], name: str, arguments: tuple[Any, ...]) -> Any:
-    deadline, outage_wait = time.monotonic() + run.timeout, begin_outage_wait(run.timeout)
-    try:
-        return await run._call(name, *arguments)
-    except NoSuchRun:
-        if not await wait_for_run(run, deadline, outage_wait):
-            raise
-    return await run._call(name, *arguments)
+async def _lending_place(context: StepContext, wait: Coroutine[Any, Any, T]) -> T:
+    with context.runtime.waits.lending_place():
+        return await wait
 
 
 # Type checkers see a stand-in for Reference. With the real class they would accept any attribute of a handle, even
@@ -279,7 +263,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         """
         seconds = math.inf if timeout is None else seconds_to_wait(timeout, "timeout")
         if type(context := current.get()) is StepContext:
-            self._refuse_own_queue(context)
+            self._check_wait(context)
         options = None
         if not (group is None and priority is None and after is None and deadline is None) or origin_of(context):
             options = start_options(group=group, priority=priority, after=after, deadline=deadline)
@@ -291,7 +275,9 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
             requests = await_in_order(start, self._wait_for_result(seconds, (input,)))
         else:
             requests = self._execute(input, seconds, options)
-        return within_timeout(requests, seconds) if timeout is not None and type(context) is StepContext else requests
+        if type(context) is not StepContext:
+            return requests
+        return _lending_place(context, requests if timeout is None else within_timeout(requests, seconds))
 
     async def _execute(self, input: In, seconds: float, options: StartOptions | None) -> Any:
         began = time.monotonic()
@@ -338,7 +324,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
 
     def cancel(self) -> Coroutine[Any, Any, None]:
         """Raise Canceled inside the run, once. Does nothing for an ended run. Raises NoSuchRun for an unknown id."""
-        return _call_existing(self, "cancel")
+        return self._call("cancel")  # type: ignore[no-any-return]
 
     def resume(self, *, from_step: int | None = None, deadline: Duration | None = None) -> Coroutine[Any, Any, None]:
         """Continue a stuck run, or a failed run whose compensations have not run. Failed steps get fresh attempts.
@@ -361,14 +347,14 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
             deadline = min(to_seconds(deadline, "deadline", may_be_infinite=True), FOREVER_SECONDS)
         if isinstance(current.get(), RunContext):  # stored journals name these methods
             if deadline is not None:
-                return _call_existing(self, "resume_with", from_step, deadline)
+                return self._call("resume_with", from_step, deadline)  # type: ignore[no-any-return]
             if from_step is not None:
-                return _call_existing(self, "repair", from_step)
-        return _call_existing(self, "resume", from_step, deadline)
+                return self._call("repair", from_step)  # type: ignore[no-any-return]
+        return self._call("resume", from_step, deadline)  # type: ignore[no-any-return]
 
     def status(self) -> Coroutine[Any, Any, WorkflowStatus]:
         """Return the status of the run. Raises NoSuchRun."""
-        return _call_existing(self, "status")
+        return self._call("status")  # type: ignore[no-any-return]
 
     def events(self, output: Output[T], *, after: int | None = None) -> Listing[tuple[int, T | Retried]]:
         """Yield (number, item) for each item of an ``output``, until the run has ended. The numbers start at 1.
@@ -407,8 +393,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
 
         The wait continues if the run moves to another worker, if a worker dies, and during outages. After ``timeout``
         it raises RequestTimeout. If no worker serves the run at that time, it raises a subclass of NotHappened instead.
-        Raises NoSuchRun for an unknown id. For a task, the call first waits until earlier calls of ``enqueue`` have
-        become runs.
+        Raises NoSuchRun for an unknown id.
 
         If ``missing`` is "wait", an unknown id is not an error: the call waits for the run to be started. That is the
         default for a handle from :meth:`Database.send`. Inside another run, "wait" raises InvalidArgument.
@@ -419,23 +404,17 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         seconds = None if timeout is None else seconds_to_wait(timeout, "timeout")
         context = current.get()
         if type(context) is StepContext:
-            self._refuse_own_queue(context)
+            self._check_wait(context)
         if isinstance(context, RunContext) and may_be_missing:
             raise InvalidArgument("run() cannot wait for a run that is missing: start that run, or wait for a signal")
         if isinstance(context, RunContext):
             return context.replay.result(self, seconds, self._result_decoder(context))  # type: ignore[arg-type, no-any-return]
-        return self._wait_for_result(math.inf if seconds is None else seconds, None, may_be_missing)
+        wait = self._wait_for_result(math.inf if seconds is None else seconds, None, may_be_missing)
+        return _lending_place(context, wait) if type(context) is StepContext else wait
 
-    def _refuse_own_queue(self, context: StepContext) -> None:
-        """Raise ConfigError if a task waits for a task of its declared queue. Such waits could fill the queue."""
-        waiting, awaited = context.program.task, self._program.task
-        if waiting and awaited and waiting.queue is awaited.queue and waiting.queue.concurrency is not None:
-            error = ConfigError(
-                f"the task {context.program.name} waits for {self.definition.name}, and meanwhile counts toward the "
-                f"concurrency of their queue {waiting.queue.name}: let a workflow that no task awaits execute both, or "
-                "use another queue"
-            )
-            raise mark_retried(error, False)  # each attempt would end in the same way
+    def _check_wait(self, context: StepContext) -> None:
+        if context.program.task and self._program.task:
+            context.program.task._check_wait_for(self._program.task)
 
     def _result_decoder(self, parent: RunContext) -> Callable[[bytes], Any]:
         is_old = old_rules.accepts_lossy_values(parent.replay._record)
@@ -475,7 +454,6 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
             deadline = min(deadline, context.deadline)
         identity: str | None = None
         miss_count = refusal_count = 0
-        may_be_enqueued = started_with is None and self._program.task is not None
         while True:
             # The first answer tells this run from later runs with the same id. Keep the first wait short, so that the
             # answer arrives before the run can be erased and its id reused.
@@ -500,9 +478,6 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                         min(backoff(miss_count := miss_count + 1, *MISSING_RUN_PAUSE_SECONDS), seconds_left)
                     )
                     continue
-                if may_be_enqueued and isinstance(error, NoSuchRun) and await wait_for_run(self, deadline, outage_wait):
-                    may_be_enqueued = False
-                    continue
                 if not is_transient(error):
                     raise
                 is_wait_over = outage_wait is not None and not outage_wait.seconds_left
@@ -516,7 +491,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                 pause = backoff(refusal_count or 1, PAUSE_SECONDS, OVERLOAD_PAUSE_SECONDS_MAX)
                 await asyncio.sleep(min(pause, max(deadline - time.monotonic(), PAUSE_SECONDS)))
                 continue
-            may_be_missing, may_be_enqueued, refusal_count = False, False, 0
+            may_be_missing, refusal_count = False, 0
             if entry.error is not None:
                 raise restore_error(entry.error, self._program.extensions.exceptions)
             if entry.ended is not None:

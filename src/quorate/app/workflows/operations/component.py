@@ -70,7 +70,7 @@ from quorate.errors import (
     Unsupported,
 )
 
-__all__ = ["JournalPage", "Runs"]
+__all__ = ["JournalPage", "Runs", "encode_received_input"]
 
 PAGE_BYTES: Final = 1 << 20
 """The size limit of a :class:`JournalPage`. A page with a single entry may exceed it."""
@@ -186,9 +186,7 @@ class Runs(Component[str]):
                         f"{self._activation} was started with another input{detail}: use a new id for a new run"
                     )
                 return False
-            data = program.encode(input, program.input_type, "the input", is_received=True)
-            if program.must_conceal_input:
-                data = _copy_secret_flags(data)
+            data = encode_received_input(program, input)
             queues = engine.queues if program.queued is not None and engine.has_queues else None
             if (
                 queues is not None
@@ -655,6 +653,12 @@ def _with_row(options: StartOptions | None, row: bytes) -> RelayedOptions:
     if isinstance(options, RelayedOptions):
         return msgspec.structs.replace(options, row=row)
     return RelayedOptions(**msgspec.structs.asdict(options or StartOptions()), row=row)
+
+
+def encode_received_input(program: Program, input: Any) -> bytes:
+    """Return the stored form of the input that the running request has brought. Raises InvalidArgument."""
+    data = program.encode(input, program.input_type, "the input", is_received=True)
+    return _copy_secret_flags(data) if program.must_conceal_input else data
 
 
 def _copy_secret_flags(input: bytes) -> bytes:

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import time
 from collections.abc import Iterator
 from datetime import datetime
 from typing import Any, Final, Literal, NoReturn, final
 
 import msgspec
 
-from quorate.app.calling.arrival import wait_for_run
 from quorate.app.calling.caller import Caller
 from quorate.app.common.durations import FOREVER_SECONDS, to_seconds
 from quorate.app.common.names import list_names
@@ -130,7 +128,7 @@ def hosts_workflow(table: Table, name: str) -> bool:
 
 def is_of_workflow(offer: Offer) -> bool:
     """Return whether the component of an offer is a workflow or a task."""
-    return "child_ended" in offer.methods and "terminate" in offer.methods
+    return "follow" in offer.methods and "rejoin" in offer.methods and "terminate" in offer.methods
 
 
 async def read_journal(reference: Any) -> tuple[Journal, dict[str, JournalEntry]]:
@@ -175,7 +173,7 @@ class RunControl:
             raise InvalidArgument(
                 f"no worker hosts a workflow or task {workflow!r}: expected one of {list_names(known, like=workflow)}"
             )
-        definition = _stand_in_definition(self._app, workflow, self._table.declarations[workflow].slots)
+        definition = _stand_in_definition(self._app, workflow, self._table.declarations[workflow])
         key = definition.encode_key(id)
         return self._caller.reference(definition, key, definition.slot_of(key), self._timeout, idempotency_key)
 
@@ -183,13 +181,6 @@ class RunControl:
         """Return the status of a run."""
         status: WorkflowStatus = await self._reference(workflow, id).status()
         return status
-
-    async def wait_for_run(self, task: str, id: str) -> bool:
-        """Wait for an enqueued task to get its run, and return whether the run exists.
-
-        Raises NoSuchRun if earlier enqueued rows of the task still remain after the timeout.
-        """
-        return await wait_for_run(self._reference(task, id), time.monotonic() + self._timeout)
 
     async def journal(self, workflow: str, id: str) -> bytes:
         """Return a run as JSON, for :func:`quorate.testing.replay`."""
@@ -340,11 +331,11 @@ def _decode_plain(data: bytes) -> Any:
 
 
 @functools.lru_cache(maxsize=256)
-def _stand_in_definition(app: str, workflow: str, slots: int) -> Definition:
+def _stand_in_definition(app: str, workflow: str, declaration: Declaration) -> Definition:
     """Return a stand-in definition of a workflow, which is enough to call its runs without having its code."""
 
     def no_runtime() -> NoReturn:
         raise AssertionError("references to runs are made by their caller")
 
     declarer = Declarer(app, Extensions(), no_runtime)
-    return Definition(declarer, type(workflow, (Runs,), {}), Declaration("sharded", slots), is_internal=True)
+    return Definition(declarer, type(workflow, (Runs,), {}), declaration, is_internal=True)

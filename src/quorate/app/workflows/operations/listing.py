@@ -2,47 +2,53 @@
 
 from __future__ import annotations
 
+import abc
 from typing import Any, final, get_args
 
-from quorate.app.core.records.runs import RunRecord, Stage, Status
+from quorate.app.core.records.runs import RunRecord, Status
 from quorate.app.limits.records import check_group
+from quorate.app.model.definition import Definition
 from quorate.app.model.index import Matches, check_limit
 from quorate.app.model.listing import Listing
 from quorate.app.workflows.journal.records import WorkflowStatus
 from quorate.app.workflows.workflow import Workflow
 from quorate.errors import InvalidArgument
 
-__all__ = ["RunListing", "find_runs"]
+__all__ = ["RunListing", "check_conditions", "find_workflow_runs"]
 
 
-@final
 class RunListing(Listing[WorkflowStatus]):
     """The result of ``app.runs()``. Use ``async for``, or ``for`` in a plain ``def`` method."""
 
-    def __init__(
-        self, workflow: str, matches: Matches[str, RunRecord], group: str, stage: Stage | None, limit: int | None
-    ) -> None:
+    @property
+    @abc.abstractmethod
+    def cursor(self) -> str:
+        """A string with which ``app.runs(cursor=)`` continues after the last run returned, even in another process."""
+
+    @abc.abstractmethod
+    async def aclose(self) -> None:
+        """End the iteration early. Dropping the iterator does the same."""
+
+
+@final
+class _IndexListing(RunListing):
+    def __init__(self, workflow: str, matches: Matches[str, RunRecord], group: str, limit: int | None) -> None:
         self._workflow = workflow
         self._matches = matches
         self._group = group
-        self._stage = stage
         self._remaining = limit
 
     @property
     def cursor(self) -> str:
-        """A string with which ``app.runs(cursor=)`` continues after the last run returned, even in another process."""
         return self._matches.cursor
 
     async def aclose(self) -> None:
-        """End the iteration early. Dropping the iterator does the same."""
         await self._matches.aclose()
 
     async def __anext__(self) -> WorkflowStatus:
         while self._remaining != 0:
             id, record = await anext(self._matches)
-            if self._group in ("", record.group) and (
-                self._stage is None or (record.status, record.stage) == ("running", self._stage)
-            ):
+            if self._group in ("", record.group):
                 if self._remaining is not None:
                     self._remaining -= 1
                 return WorkflowStatus.of(self._workflow, id, record)
@@ -52,28 +58,27 @@ class RunListing(Listing[WorkflowStatus]):
         return f"<Runs of {self._workflow}>"
 
 
-def find_runs(
-    cls: type[Workflow[Any, Any]], *, status: Status | None, group: str | None, reverse: bool, limit: int | None,
-    cursor: str | None, stage: Stage | None = None,
-) -> RunListing:  # fmt: skip
-    """See :meth:`App.runs`."""
+def check_conditions(
+    cls: type[Workflow[Any, Any]], status: Status | None, group: str | None, limit: int | None
+) -> tuple[Definition, str]:
+    """Check the arguments of :meth:`App.runs`, and return the workflow's definition and the name of the group."""
     definition = vars(cls).get("__quorate__") if isinstance(cls, type) and issubclass(cls, Workflow) else None
     if definition is None:
         raise InvalidArgument(f"invalid workflow {cls!r}: expected a class that is decorated with @app.workflow")
     if status is not None and status not in get_args(Status):
         raise InvalidArgument(f"invalid status={status!r}: expected one of {', '.join(get_args(Status))}")
-    if stage is not None and stage not in get_args(Stage):
-        raise InvalidArgument(f"invalid stage={stage!r}: expected one of {', '.join(get_args(Stage))}")
     check_limit(limit)
-    if stage is not None and status is None:
-        status = "queued" if stage == "delayed" else "running"
+    return definition, check_group(group)
 
-    group_name = check_group(group)
-    has_index = group_name and "by_group" in definition.indexes
-    index, prefix = (
-        (definition.cls.by_group, [group_name, status]) if has_index else (definition.cls.by_status, [status])
-    )
+
+def find_workflow_runs(
+    definition: Definition, status: Status | None, group: str, reverse: bool, limit: int | None, cursor: str | None
+) -> RunListing:
+    """See :meth:`App.runs`."""
+    runs: Any = definition.cls
+    has_index = group and "by_group" in definition.indexes
+    index, prefix = (runs.by_group, [group, status]) if has_index else (runs.by_status, [status])
     # Without an index by group, the search also returns runs of other groups, which must not count toward ``limit``.
-    rows_max = None if stage or (group_name and not has_index) else limit
+    rows_max = None if group and not has_index else limit
     matches = index.find(*filter(None, prefix), reverse=reverse, limit=rows_max, cursor=cursor)
-    return RunListing(definition.name, matches, group_name, stage, limit)
+    return _IndexListing(definition.name, matches, group, limit)
