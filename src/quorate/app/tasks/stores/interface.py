@@ -7,15 +7,17 @@ NotHappened has changed nothing. After any other QuorateError, each of its chang
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
-from typing import Literal, NamedTuple, Protocol
+from typing import Final, Literal, NamedTuple, Protocol
 
 from quorate.app.core.records.runs import Status
 from quorate.app.tasks.row import Lane, RowKey, State, TaskClaim, TaskRow
 
 __all__ = [
-    "Change", "Claimed", "Counts", "Exchanged", "Fence", "Mark", "News", "Stored", "Survey", "TaskStore", "TimeIndex",
-    "Want",
+    "RECENT_SECONDS", "Change", "Claimed", "Counts", "Exchanged", "Fence", "Mark", "News", "Stored", "Survey",
+    "TaskStore", "TimeIndex", "Want",
 ]  # fmt: skip
+
+RECENT_SECONDS: Final = 60.0
 
 type Mark = object
 """A moment in the history of a store. Only the driver that has returned a mark understands it."""
@@ -100,6 +102,8 @@ class Counts(NamedTuple):
     by_state: Mapping[State, int]
     oldest_due: float | None
     """The earliest ``due`` of the rows that count as waiting."""
+    recent: int = 0
+    """How many of the delayed, waiting, executing and retrying rows were enqueued in the last ``RECENT_SECONDS``."""
 
 
 class TaskStore(Protocol):
@@ -153,12 +157,16 @@ class TaskStore(Protocol):
         """Return the rows that a worker with this name has claimed, or those of all workers."""
 
     async def list_rows(
-        self, task: str, status: Status, *, after: tuple[float, str] | None, reverse: bool, limit: int
-    ) -> list[Stored]:
-        """Return up to ``limit`` rows by ``(enqueued, id)``, from the position behind ``after`` on."""
+        self, task: str, status: Status | Literal["retrying"], *, after: tuple[float, str] | None, reverse: bool,
+        limit: int,
+    ) -> list[Stored]:  # fmt: skip
+        """Return up to ``limit`` rows by ``(enqueued, id)``, from the position behind ``after`` on.
+
+        The rows in the state "retrying" are ordered by ``(due, id)`` instead. Remnants may be listed.
+        """
 
     async def count(self, now: float, *, with_ended: bool = False) -> dict[str, Counts]:
-        """Count the rows of each task that has any. Completed and canceled rows count only ``with_ended``."""
+        """Count the rows of each task, without remnants. Completed and canceled rows count only ``with_ended``."""
 
     def read_all(self) -> AsyncIterator[list[Stored]]:
         """Yield all rows in pages, as for an export."""
