@@ -14,12 +14,11 @@ from typing import Any, NoReturn, final
 from quorate.app import App  # first, because it says what to install if msgspec is missing
 
 # isort: split
-import msgspec
-
 from quorate.app.calling.reference import Reference
 from quorate.app.core.records.runs import RunRecord
 from quorate.app.tasks.intake.enqueuing import Recorder
-from quorate.app.tasks.intake.rows import IncomingRow, Rows, row_bytes_max, row_too_long_error, task_of
+from quorate.app.tasks.intake.writing import Rows, check_sizes, input_bytes_max
+from quorate.app.tasks.new_rows import input_in, new_row, start_with_arguments
 from quorate.app.workflows.handle import WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.replay.program import Program
@@ -87,19 +86,19 @@ class _ListRecorder(Recorder):
         self._lock = threading.Lock()
         self._process = os.getpid()
 
-    def store(self, rows: Rows, timeout: float | None) -> None:
-        for key, value in rows:
-            _check_size(task_of(key), value)
-        for key, value in rows:
-            row = msgspec.msgpack.decode(value, type=IncomingRow)
-            self.record(task_of(key), row.id, "start_with", row.arguments)
+    def store(self, rows: Rows, timeout: float | None) -> Rows:
+        check_sizes(rows, input_bytes_max(QUORATE))
+        for row in rows:
+            self.record(row.task, row.id, "start_with", start_with_arguments(row))
+        return ()
 
-    async def astore(self, rows: Rows, timeout: float | None) -> None:
-        self.store(rows, timeout)
+    async def astore(self, rows: Rows, timeout: float | None) -> Rows:
+        return self.store(rows, timeout)
 
     async def start(self, run: WorkflowHandle[Any, Any], input: Any, options: StartOptions) -> WorkflowHandle[Any, Any]:
         name, method = run.definition.name, run.definition.methods["start_with"]
-        _check_size(name, data := method.encode_message((input, options), {}))
+        data = method.encode_message((input, options), {})
+        check_sizes([new_row(run._program, run.id, input_in(data), options, 0.0)], input_bytes_max(QUORATE))
         handle, has_conflict = self._add(name, run.id, "start_with", data)
         if has_conflict:
             raise InvalidArgument(f"{run!r} was started with other arguments: use another id")
@@ -107,11 +106,11 @@ class _ListRecorder(Recorder):
 
     def record(self, task: str, id: str, method: str, arguments: bytes) -> WorkflowHandle[Any, Any]:
         handle, has_conflict = self._add(task, id, method, arguments)
-        # Warn instead of raising, because a real enqueue succeeds too. A log record would not do, because pytest hides
-        # the logs of passing tests.
+        # Warn instead of raising, because a real caller cannot always tell. A log record would not do, because pytest
+        # hides the logs of passing tests.
         if has_conflict:
             warnings.warn(
-                f"{handle!r} exists with other arguments, so workers would set this task aside: use another id",
+                f"{handle!r} exists with other arguments, so this task would not run: use another id",
                 RuntimeWarning, stacklevel=_find_user_stacklevel(),
             )  # fmt: skip
         return handle
@@ -158,11 +157,6 @@ def _differs(program: Program, first: Any, second: Any) -> bool:
     digest, shape = program.describe_input(first)
     record = RunRecord("", version=0, status="running", started=0, epoch=0, digest=digest, shape=shape)
     return program.input_difference(second, record, program.extensions.codec.encode(first)) is not None
-
-
-def _check_size(task: str, data: bytes) -> None:
-    if len(data) > (bytes_max := row_bytes_max(QUORATE)):
-        raise row_too_long_error(task, len(data), bytes_max)
 
 
 def _to_dict(options: StartOptions) -> dict[str, Any]:

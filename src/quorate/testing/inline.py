@@ -11,9 +11,7 @@ from typing import Any, final
 from quorate.app import App, Task  # first, because it says what to install if msgspec is missing
 
 # isort: split
-import msgspec
-
-from quorate.app.tasks.intake.rows import IncomingRow, Rows, task_of
+from quorate.app.tasks.intake.writing import Rows
 from quorate.app.tasks.task import call_directly
 from quorate.errors import ConfigError
 
@@ -54,7 +52,7 @@ class _InlineDestination:
         self._resources = resources
         self._taken_ids: set[tuple[str, str]] = set()
 
-    def store(self, rows: Rows, timeout: float | None) -> None:
+    def store(self, rows: Rows, timeout: float | None) -> Rows:
         for task, call in self._prepare_calls(rows):
             if not task._is_async:
                 call()
@@ -63,15 +61,17 @@ class _InlineDestination:
             else:
                 name = task.workflow.__name__
                 raise ConfigError(f"cannot run the async task {name} inline here: write `await {name}.aenqueue(...)`")
+        return ()
 
-    async def astore(self, rows: Rows, timeout: float | None) -> None:
+    async def astore(self, rows: Rows, timeout: float | None) -> Rows:
         for task, call in self._prepare_calls(rows):
             await (call() if task._is_async else asyncio.to_thread(call))
+        return ()
 
     def _prepare_calls(self, rows: Rows) -> Iterator[tuple[Task[Any, Any], Callable[[], Any]]]:
         """Yield the task and the call for each row with a new id."""
-        for key, value in rows:
-            name, row = task_of(key), msgspec.msgpack.decode(value, type=IncomingRow)
+        for row in rows:
+            name = row.task
             workflow: Any = self._app.definitions[name].cls
             task = workflow.__quorate_program__.task
             if task._has_connection:
@@ -80,6 +80,5 @@ class _InlineDestination:
                 raise ConfigError(f"the task {name} needs the resource {missing!r}: pass provide= to run_inline()")
             if (name, row.id) not in self._taken_ids:
                 self._taken_ids.add((name, row.id))
-                input = bytes(msgspec.msgpack.decode(row.arguments, type=list[msgspec.Raw])[0])
                 resources = {resource: self._resources[resource] for resource in task._resource_names}
-                yield task, functools.partial(call_directly, row.id, task._call_function, input, (), resources)
+                yield task, functools.partial(call_directly, row.id, task._call_function, row.input, (), resources)

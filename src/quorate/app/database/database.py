@@ -16,15 +16,20 @@ from quorate.app.common.durations import CALL_TIMEOUT
 from quorate.app.core._core import BaseKeyState, BaseStateView, new_message
 from quorate.app.core.records.head import EMPTY
 from quorate.app.core.records.messages import StoredMessage
+from quorate.app.core.records.tasks import RANDOM_ID_SLOT
 from quorate.app.database import rows, tables
-from quorate.app.database.drivers import SqlConnection, SqlPool, check_dialect, connection_of, pool_of
+from quorate.app.database.drivers import Script, SqlConnection, SqlPool, check_dialect, connection_of, pool_of
+from quorate.app.database.mover import options_in
 from quorate.app.database.relay import START_METHODS, define_relay, is_callable_from_outbox
 from quorate.app.model.clock import Clock
+from quorate.app.model.context import current
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.functions import now
 from quorate.app.model.resources import Resources
+from quorate.app.tasks.ids import is_id_random
 from quorate.app.tasks.intake.enqueuing import Enqueuer
-from quorate.app.tasks.intake.rows import IncomingRow, Rows, task_of
+from quorate.app.tasks.intake.writing import Rows
+from quorate.app.tasks.new_rows import start_with_arguments
 from quorate.app.tasks.task import Task, TaskHandle
 from quorate.app.workflows.handle import WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
@@ -93,7 +98,7 @@ class Database:
         if (captured := self._capture(message)) is not None:
             return captured
         with tables.explaining_missing_tables(self.name), sql.confirming_autocommit():
-            await sql.run(rows.insert(self._owner, message))
+            await sql.run(self._insert(message))
         return self._handle_if_start(message, method)
 
     @overload
@@ -114,7 +119,7 @@ class Database:
         if (captured := self._capture(message)) is not None:
             return captured
         with tables.explaining_missing_tables(self.name), sql.confirming_autocommit():
-            sql.run_sync(rows.insert(self._owner, message))
+            sql.run_sync(self._insert(message))
         return self._handle_if_start(message, method)
 
     def _prepare(
@@ -140,17 +145,26 @@ class Database:
         sent_at, headers = now().timestamp(), self._app.extensions.outgoing_headers()
         if definition.is_workflow and message.method == "start_with":
             data = _with_send_time(sent_at, data)
+        if definition.is_task and message.method in START_METHODS and _has_random_id(method.__self__):
+            headers = _with_random_id(headers)
         return sql_connection, msgspec.structs.replace(message, arguments=data, sent_at=sent_at, headers=headers)
 
     def _insert_enqueued(self, connection: Any, enqueued: Rows) -> None:
         """Insert the rows of ``enqueue`` on a sync connection, as if each start had been sent."""
         sql, sent_at = connection_of(connection), now().timestamp()
-        for name, value in enqueued:
-            row = msgspec.msgpack.decode(value, type=IncomingRow)
-            fields = "", task_of(name), row.id.encode(), "", "start_with", row.arguments, sent_at, row.headers
-            _check_size(message := StoredMessage(*fields, signature=row.signature))
+        for row in enqueued:
+            headers = _with_random_id(row.headers) if row.has_random_id else row.headers
+            fields = "", row.task, row.id.encode(), "", "start_with", start_with_arguments(row), sent_at, headers
+            signature = self._definitions[row.task].methods["start_with"].signature
+            _check_size(message := StoredMessage(*fields, signature=signature))
             with tables.explaining_missing_tables(self.name):
-                sql.run_sync(rows.insert(self._owner, message))
+                sql.run_sync(self._insert(message))
+
+    def _insert(self, message: StoredMessage) -> Script[None]:
+        priority = None
+        if message.method == "start_with" and self._definitions[message.component].is_task:
+            priority = options_in(message.method, message.arguments).priority
+        return rows.insert(self._owner, message, priority or 0)
 
     def _capture(self, message: StoredMessage) -> WorkflowHandle[Any, Any] | None:
         """Inside ``capture()``, record a message that starts a task, and return its handle. Otherwise return None."""
@@ -216,6 +230,16 @@ def _check_size(message: StoredMessage) -> None:
             f"{message.component}.{message.method}(): arguments of {size} bytes are too long: at most "
             f"{ARGUMENTS_BYTES_MAX} bytes fit into a row; store the data elsewhere and pass a reference to it"
         )
+
+
+def _has_random_id(receiver: Task[Any, Any] | TaskHandle[Any, Any] | WorkflowHandle[Any, Any]) -> bool:
+    if isinstance(receiver, Task):
+        return is_id_random(current.get())
+    return (receiver.run if isinstance(receiver, TaskHandle) else receiver).slot == RANDOM_ID_SLOT
+
+
+def _with_random_id(headers: dict[str, str] | None) -> dict[str, str]:
+    return {**(headers or {}), rows.RANDOM_ID_HEADER: ""}
 
 
 def _with_send_time(moment: float, data: bytes) -> bytes:

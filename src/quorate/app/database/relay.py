@@ -1,6 +1,6 @@
 """The singleton that turns the rows of the outbox into runs and ordinary messages, exactly once.
 
-It polls the table ``quorate_outbox`` in the rounds that ``delivery/relay.py`` describes.
+It polls the table ``quorate_outbox`` in the rounds that ``delivery/relay.py`` describes. ``mover.py`` starts tasks.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import functools
 import logging
 import math
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final, final
 
@@ -23,8 +23,18 @@ from quorate.app.database import tables
 from quorate.app.database.breaker import Breaker
 from quorate.app.database.drivers import Script, SqlPool
 from quorate.app.database.marks import DatabaseMarks
+from quorate.app.database.mover import OutboxMover
 from quorate.app.database.pairing import read_place
-from quorate.app.database.rows import BAIT, FORMAT, OutboxRow, OutboxTable, RowId, app_column_value, decode_message
+from quorate.app.database.rows import (
+    BAIT,
+    FORMAT,
+    RANDOM_ID_HEADER,
+    OutboxRow,
+    OutboxTable,
+    RowId,
+    app_column_value,
+    decode_message,
+)
 from quorate.app.database.selection import PAGE_ROWS, RowSelection
 from quorate.app.delivery.outbox import Outbox
 from quorate.app.delivery.relay import COMMIT_BYTES, OVERHEAD_BYTES_MAX, STOP_SECONDS, Relay, Round
@@ -40,6 +50,7 @@ from quorate.app.runtime.host import Host
 from quorate.app.runtime.invocation import Refused
 from quorate.app.state.store import Address
 from quorate.app.stats.problems import first_line
+from quorate.app.tasks.editor import RowEditor
 from quorate.app.workflows.attempts.transaction import StepMark
 from quorate.app.workflows.journal.send_time import with_send_time
 from quorate.errors import ConfigError, Moved, Unreachable
@@ -112,7 +123,9 @@ class Databases:
         self.relays: Final[dict[str, OutboxRelay]] = {}
         self.outbox: Final = outbox
         self.has_session = host.is_alive
-        self._definitions = definitions
+        self.definitions: Final = definitions
+        self.editor: RowEditor | None = None
+        """Is set before any relay runs, if the app has tasks."""
         self._storage = host.storage
         self._table = table
         self._threads = {name: ThreadPoolExecutor(1, f"{app}-{name}") for name in pools if not pools[name].is_async}
@@ -200,7 +213,7 @@ class Databases:
 
         Returns True for a workflow that this worker does not know, because a newer version of the app may declare it.
         """
-        definition = self._definitions.get(mark.workflow)
+        definition = self.definitions.get(mark.workflow)
         if definition is None or not definition.is_workflow:
             return True
         run = self._runtime.reference(definition, mark.run, definition.slot_of(mark.run), NEEDS_MARK_TIMEOUT_SECONDS)
@@ -208,7 +221,7 @@ class Databases:
 
     def address_of(self, row: OutboxRow) -> Address:
         """Return the address of a row's receiver. The row's component must be one that this worker knows."""
-        definition = self._definitions[row.component]
+        definition = self.definitions[row.component]
         if definition.is_daemon:
             return Address(row.component, row.receiver.decode(errors="replace"), b"")
         return Address(row.component, definition.slot_of(row.receiver), row.receiver)
@@ -218,30 +231,33 @@ class Databases:
 
         With ``row=None``, the answer is for the whole component.
         """
-        definition = self._definitions.get(component)
+        definition = self.definitions.get(component)
         if definition is None or not (row is None or is_callable_from_outbox(definition, row.method)):
             name = component if row is None else f"{component}.{row.method}()"
             return f"the relay's worker has no {name} that takes messages: run a version of the app that has it"
         if row is None:
-            return "" if self._table.claims.get(component) else f"no worker hosts {component}: start one"
+            is_hosted = definition.is_task or self._table.claims.get(component)
+            return "" if is_hosted else f"no worker hosts {component}: start one"
         if row.format not in range(1, FORMAT + 1):
             return f"row {row.number} has the format {row.format!r}: upgrade Quorate in all workers"
         if type(row.id) is not int:  # SQLite stores any type, and the relay could not delete this row
             return f"row {row.number} has the id {row.id!r}, which is not a number: delete it"
         if row.size + len(row.receiver) + OVERHEAD_BYTES_MAX > self._storage.store.value_max:
             return f"row {row.number} has {row.size:,} bytes, which do not fit into the app's store: delete it"
+        if definition.is_task and row.method in START_METHODS:
+            return ""
         owner = self.outbox.find_owner(self.address_of(row), row.method)
         return owner.reason if isinstance(owner, Absent) else ""
 
     def check_key(self, row: OutboxRow) -> None:
         """Raise ValueError if the receiver of a row is not a key of its component."""
-        definition = self._definitions[row.component]
+        definition = self.definitions[row.component]
         if not definition.is_daemon and definition.encode_key(definition.decode_key(row.receiver)) != row.receiver:
             raise ValueError(f"{row.receiver!r} is not a key of {row.component}")
 
     def starts_run(self, row: OutboxRow) -> bool:
         """Return whether a row starts a run."""
-        return self._definitions[row.component].is_workflow and row.method in START_METHODS
+        return self.definitions[row.component].is_workflow and row.method in START_METHODS
 
 
 class OutboxRelay(Relay):
@@ -257,6 +273,13 @@ class OutboxRelay(Relay):
         self._has_checked_rights = False
         self._search_positions: dict[str, bytes] = {}
         """The last :attr:`RowSelection.positions`: for each component, the receiver where the next poll reads on."""
+        self._look_aheads = {task: 0 for task, definition in databases.definitions.items() if definition.is_task}
+        self._mover = None
+        if databases.editor is not None:
+            clock = self._activation.environment.runtime.clock
+            self._mover = OutboxMover(
+                RELAY_PREFIX + name, databases.editor, databases.definitions, clock, self._confirm
+            )
         self._start(name, databases.relays, databases.outbox, f"the rows of the database {name}")
         self._remaining_marks: set[str] = set()
         """The step ids of the rows that remained in ``quorate_marks`` after the last sweep."""
@@ -339,12 +362,12 @@ class OutboxRelay(Relay):
         in_flight.starting = set(self._starts.open)
         in_flight.saturated = set(filter(self._is_saturated, self._starts.counts))
         selection = RowSelection(
-            self._table, in_flight, databases.find_obstacle, self._search_positions,
+            self._table, in_flight, databases.find_obstacle, self._search_positions, self._look_aheads,
             int(min(store.entries_max, PAGE_ROWS)), min(store.value_max / 4, COMMIT_BYTES),
         )  # fmt: skip
         transaction = self._pool.transaction("read committed", writes=bool(to_delete))
         messages = await databases.run(self._name, self._delete_and_select_rows(to_delete, selection), transaction)
-        self._search_positions = selection.positions
+        self._search_positions, self._look_aheads = selection.positions, selection.look_aheads
         self._report_obstacles(selection.obstacles)
         if not messages.keys().isdisjoint(relayed_ids):
             self._undeleted = relayed_ids
@@ -356,10 +379,29 @@ class OutboxRelay(Relay):
         # this worker could overtake a message of the new relay.
         if not databases.has_session():
             raise Moved("another worker may relay these rows now")
-        await self._relay(
-            [self._decode(row, messages[row[:2]]) for row in selection.rows.values() if row[:2] in messages]
-        )
+        rows = [self._decode(row, messages[row[:2]]) for row in selection.rows.values() if row[:2] in messages]
+        await self._relay(await self._move_tasks(rows))
         return selection
+
+    async def _confirm(self) -> None:
+        await self._commit([], [], is_sending=True)
+
+    async def _move_tasks(self, rows: Sequence[RelayedRow]) -> Sequence[RelayedRow]:
+        """Turn the starts of tasks into their rows, and return the rows that remain to be relayed."""
+        first_rows: dict[tuple[str, bytes], RelayedRow] = {}
+        for row in rows:
+            if row.message.component in self._look_aheads:
+                first_rows.setdefault((row.message.component, row.message.key), row)
+        if not first_rows or self._mover is None:
+            return rows
+        # A start must not overtake a message for its run.
+        receivers = self._in_flight.receivers
+        if self._key.latest.unsent != self._in_flight.totals.total():
+            first_rows = {}
+        starts = [row for (task, id), row in first_rows.items() if row.start and id not in receivers.get(task, ())]
+        if moved := await self._mover.move(starts):
+            await self._commit(list(moved), [], is_sending=True)
+        return [row for row in rows if row.id not in moved]
 
     def _delete_and_select_rows(self, to_delete: list[RowId], selection: RowSelection) -> Script[dict[RowId, bytes]]:
         has_standby = yield from self._table.set_transaction_options()
@@ -391,10 +433,12 @@ class OutboxRelay(Relay):
         except (ValueError, msgspec.DecodeError) as error:
             problem = first_line(f"the row cannot be decoded: {error}")
             return RelayedRow(row[:2], StoredMessage(*fields, data, 0.0, None, 1, problem), start)
+        has_random_id = headers is not None and headers.pop(RANDOM_ID_HEADER, None) is not None
         if self.databases.starts_run(row):
             headers = with_send_time(headers, row.component, receiver.key, row.sent_at)
             start = b"%b/%x.%x" % (self._name.encode(), row.number, row.id)
-        return RelayedRow(row[:2], StoredMessage(*fields, arguments, 0.0, headers, signature=signature), start)
+        message = StoredMessage(*fields, arguments, 0.0, headers, signature=signature)
+        return RelayedRow(row[:2], message, start, has_random_id)
 
 
 def define_relay(app: Declarer, database: str) -> Definition:

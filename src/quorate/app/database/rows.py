@@ -3,6 +3,9 @@
 A row gets its number at the insert and not at the commit, so a row with a lower number may appear at any time. The
 relay therefore cannot continue after the last number that it saw, and always reads from a receiver's oldest row.
 Numbers also repeat after a backup is restored, so only the number and the random id together identify a row.
+
+The start of a task with a priority has a negative id, whose upper half is that priority plus ``PRIORITY_MAX``. So a
+query can find urgent starts, and the table needs no column for them.
 """
 
 from __future__ import annotations
@@ -19,12 +22,14 @@ from quorate.app.database.parameters import OpaqueBytes
 from quorate.app.database.standby import AWAIT_STANDBY
 from quorate.app.database.tables import INDEX_CONDITION
 from quorate.app.health.status import WorkCount
+from quorate.app.limits.records import PRIORITY_MAX
 from quorate.postgres.sql import COMMIT_OPTIONS, HAS_STANDBY
 
 __all__ = [
     "BAIT",
     "FORMAT",
     "INSERT",
+    "RANDOM_ID_HEADER",
     "OutboxRow",
     "OutboxTable",
     "RowId",
@@ -39,6 +44,8 @@ FORMAT: Final = 2
 """The version of a row, which is stored in the column ``format``. A relay leaves rows of a later one in the table."""
 BAIT: Final = "."
 """Stands for the component of a row that only tests whether a relay runs; see ``pairing.py``."""
+RANDOM_ID_HEADER: Final = "quorate-random-id"
+"""Marks the start of a task whose id nobody has chosen. The relay removes it."""
 COUNTED_MAX: Final = 100_000
 """Counting the rows of one component stops at this number."""
 
@@ -77,6 +84,14 @@ _BY_AGE: Final[dict[Dialect, str]] = {
 }
 _BY_RECEIVER: Final = f"{_FROM_APP_ROWS} AND component = ? AND receiver >= ? ORDER BY receiver, number"
 _COLUMNS: Final = "number, id, component, receiver, method, format, length(message), sent_at"
+_PRIORITY: Final = f"CASE WHEN id < 0 THEN -(id / {1 << 32}) - {PRIORITY_MAX} ELSE 0 END"
+_FROM_NUMBER: Final[dict[Dialect, str]] = {
+    "postgresql": f"{_FROM_APP_ROWS} AND (component, number) >= (?, ?) AND component <= ? ORDER BY component, number",
+    "sqlite": f"{_FROM_APP_ROWS} AND component = ? AND number >= ? AND component = ? ORDER BY number",
+}
+# Whether a row of the subquery `later` is the first one for its receiver.
+_IS_FIRST: Final = f"""number = (SELECT number {_FROM_APP_ROWS} AND component = later.component
+    AND receiver >= later.receiver ORDER BY receiver, number LIMIT 1)"""
 
 # A list of numbers is passed as one string, so that all drivers can pass it, and the statement's text is constant.
 _IN_LIST: Final[dict[Dialect, str]] = {
@@ -100,6 +115,11 @@ class OutboxRow(NamedTuple):
     size: int
     sent_at: float
 
+    @property
+    def priority(self) -> int:
+        """The priority of the task that the row starts, or else 0."""
+        return (-self.id >> 32) - PRIORITY_MAX if type(self.id) is int and self.id < 0 else 0
+
 
 def app_column_value(app: str, database: str) -> str:
     """Return the value of the column ``app``.
@@ -110,11 +130,12 @@ def app_column_value(app: str, database: str) -> str:
     return f"{app}/{database}"
 
 
-def insert(app: str, message: StoredMessage) -> Script[None]:
-    """Add the row for a message. ``app`` is from :func:`app_column_value`."""
+def insert(app: str, message: StoredMessage, priority: int = 0) -> Script[None]:
+    """Add the row for a message. ``app`` is from :func:`app_column_value`, and ``priority`` that of a task."""
+    id = -((priority + PRIORITY_MAX) << 32 | random_bits(32)) if priority else random_bits(63)
     receiver = message.place.encode() or message.key
     data = OpaqueBytes(msgspec.msgpack.encode((message.arguments, message.headers, message.signature)))
-    yield INSERT, random_bits(63), app, message.component, receiver, message.method, message.sent_at, FORMAT, data
+    yield INSERT, id, app, message.component, receiver, message.method, message.sent_at, FORMAT, data
 
 
 def first_message(app: str, component: str, key: bytes) -> Script[bytes | None]:
@@ -174,6 +195,25 @@ class OutboxTable(NamedTuple):
         """Return a component's rows whose receiver is ``start`` or greater, sorted by receiver."""
         rows = yield f"SELECT {_COLUMNS} {_BY_RECEIVER} LIMIT {limit}", self.app, component, start
         return list(map(_row_of, rows))
+
+    def urgent(self, component: str, start: int, count: int, priority: int, limit: int) -> Script[list[OutboxRow]]:
+        """Return the rows above a priority among ``count`` rows from the number ``start`` on, the most urgent first.
+
+        A row that follows another one for its receiver is left out.
+        """
+        later = f"SELECT {_COLUMNS} {_FROM_NUMBER[self.dialect]} LIMIT {count}"
+        condition = f"CASE WHEN {_PRIORITY} > ? THEN {_IS_FIRST} ELSE false END"
+        rows = yield (
+            f"SELECT * FROM ({later}) later WHERE {condition} LIMIT {limit}",
+            self.app, component, start, component, priority, self.app,
+        )  # fmt: skip
+        return sorted(map(_row_of, rows), key=lambda row: (-row.priority, row.number))
+
+    def number_after(self, component: str, start: int, count: int) -> Script[int | None]:
+        """Return the number of the row that follows ``count`` rows from the number ``start`` on, if there is one."""
+        query = f"SELECT number {_FROM_NUMBER[self.dialect]} LIMIT 1 OFFSET {count}"
+        rows = yield query, self.app, component, start, component
+        return rows[0][0] if rows else None
 
     def messages(self, rows: Sequence[Sequence[object]]) -> Script[dict[RowId, bytes]]:
         """Return the column ``message`` of ``rows``, by number and id. Rows are looked up by number alone."""

@@ -6,6 +6,8 @@ If some of them have to wait, they are also read sorted by receiver, so that the
 remaining rows of a blocked receiver. This second read is called the *search*.
 
 In both orders, a receiver's oldest row comes first. If a row has to wait, so do the later rows for its receiver.
+
+If a task has more rows than one page, each poll also looks through a part of the later ones for higher priorities.
 """
 
 from __future__ import annotations
@@ -23,6 +25,8 @@ PAGE_ROWS: Final = 256
 """How many rows of the outbox table one query reads."""
 SEARCH_PAGES: Final = 4
 """How many extra pages the relay reads for one component in one poll, to get past the rows of blocked receivers."""
+LOOK_AHEAD_ROWS: Final = 8192
+"""Through how many later rows of a task one poll looks. The next poll goes on from there."""
 OVERHEAD_BYTES: Final = 128
 """The bytes that a stored message is assumed to need in addition to its row's ``receiver`` and ``message``."""
 
@@ -34,12 +38,13 @@ class RowSelection:
     With a sync driver, the selection runs in a thread.
 
     ``find_obstacle(component, row)`` returns why the row cannot be delivered, or an empty string if it can. With
-    ``row=None`` it answers for the whole component. ``positions`` is that attribute of the previous selection.
+    ``row=None`` it answers for the whole component. ``positions`` and ``look_aheads`` are those attributes of the
+    previous selection.
     """
 
     def __init__(
         self, table: OutboxTable, in_flight: InFlight, find_obstacle: Callable[[str, OutboxRow | None], str],
-        positions: Mapping[str, bytes], rows_max: int, bytes_max: float,
+        positions: Mapping[str, bytes], look_aheads: Mapping[str, int], rows_max: int, bytes_max: float,
     ) -> None:  # fmt: skip
         self.rows: Final[dict[int, OutboxRow]] = {}
         """The chosen rows by their numbers, in the order in which they are sent."""
@@ -48,6 +53,8 @@ class RowSelection:
 
         That search reads the rows sorted by receiver. The components are read in the order of this dict.
         """
+        self.look_aheads: Final = dict(look_aheads)
+        """For each task of the app, the number from which the next poll looks for urgent rows."""
         self.obstacles: Final[dict[str, str]] = {}
         """For each component with blocked rows, the reason why they wait."""
         self.has_unfinished_search = False
@@ -84,6 +91,8 @@ class RowSelection:
         """
         blocked_receivers: set[bytes] = set()
         page = yield from self._table.oldest(component, PAGE_ROWS)
+        if len(page) == PAGE_ROWS and component in self.look_aheads:
+            yield from self._select_urgent_rows(component, page)
         if self._select_rows(page, blocked_receivers) is not None or not blocked_receivers:
             return position
         for _ in range(SEARCH_PAGES if len(page) == PAGE_ROWS else 0):
@@ -95,6 +104,13 @@ class RowSelection:
             position = page[-1].receiver + b"\0"
         self.has_unfinished_search |= len(page) == PAGE_ROWS
         return position if len(page) == PAGE_ROWS else b""
+
+    def _select_urgent_rows(self, task: str, oldest: list[OutboxRow]) -> Script[None]:
+        start, priority = max(self.look_aheads[task], oldest[0].number), min(row.priority for row in oldest)
+        page = yield from self._table.urgent(task, start, LOOK_AHEAD_ROWS, priority, self._rows_max // 2 or 1)
+        self._select_rows(page, set())
+        if len(page) < self._rows_max // 2:
+            self.look_aheads[task] = (yield from self._table.number_after(task, start, LOOK_AHEAD_ROWS)) or 0
 
     def _select_rows(self, page: list[OutboxRow], blocked_receivers: set[bytes]) -> OutboxRow | None:
         """Choose the rows of a page that can be relayed now. If the commit fills up, return the first row left out."""

@@ -1,4 +1,4 @@
-"""Finds out whether the row that starts a run exists: in an outbox, or among the rows of ``enqueue``."""
+"""Finds out whether the row that starts a run exists: in an outbox, or in the staging area of ``enqueue``."""
 
 from __future__ import annotations
 
@@ -9,12 +9,11 @@ from quorate.aio import Client
 from quorate.app.calling.caller import Caller
 from quorate.app.database.relay import define_relay
 from quorate.app.delivery.relay_state import RelayState
-from quorate.app.delivery.row_starts import RELAY_PREFIX, SourceRow, read_relay_head
+from quorate.app.delivery.row_starts import ENQUEUE_SOURCE, RELAY_PREFIX, SourceRow, read_relay_head
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.placement.table import Table
 from quorate.app.state.key import Storage
-from quorate.app.tasks.intake.lookups import has_enqueued_rows
-from quorate.app.tasks.intake.relay import RELAY
+from quorate.app.tasks.stores.keys import get_rows
 from quorate.errors import Unreachable
 
 __all__ = ["SourceReader"]
@@ -37,9 +36,9 @@ class SourceReader:
 
     async def has_rows(self, relay: str, rows: list[SourceRow]) -> list[bool]:
         """Return whether each row can still start a run. Raises the errors of a read."""
-        if relay == RELAY:
-            return await has_enqueued_rows(self._client, rows)
         database = relay.removeprefix(RELAY_PREFIX)
+        if f"{database}/".encode() == ENQUEUE_SOURCE:
+            return await self._has_staged_rows(rows)
         if not any(relay in worker.offers for worker in self._table.workers.values()):
             # No worker declares the database, but a later version of the app may. If the relay did not shut down
             # cleanly, the outbox may still hold rows that have started runs, and would start them again.
@@ -59,3 +58,9 @@ class SourceReader:
         reference = self._caller.reference(definition, b"", 0, RELAY_SECONDS)
         answers: list[bool] = await self._caller.call(reference, definition.methods["has_rows"], (ids,), {})
         return answers
+
+    async def _has_staged_rows(self, rows: list[SourceRow]) -> list[bool]:
+        keys = [(task, id.decode()) for task, id in rows]
+        found = await self._client._runner.run(get_rows(self._client._core, keys, None))
+        # After a migration to the cluster, the keys have the runs themselves. Only those name a source.
+        return [stored is not None and not stored.row.source for stored in found]

@@ -211,12 +211,13 @@ class Relay(Component[None]):
         if self._suspects_left or not is_counted:
             self._suspects_left = max(self._suspects_left - len(rows), 0)
             return [], list(rows)
-        counts = Counter([(message.component, message.key) for _, message, _ in rows])
+        counts = Counter([(row.message.component, row.message.key) for row in rows])
         starts, others = list[RelayedRow](), list[RelayedRow]()
         for row in rows:
             component, key = row.message.component, row.message.key
             is_alone = counts[component, key] == 1 and key not in in_flight.receivers.get(component, ())
-            (starts if row.start and is_alone else others).append(row)
+            is_direct = row.start and is_alone and not self._outbox.definitions[component].is_task
+            (starts if is_direct else others).append(row)
         return starts, others
 
     async def _handle_start_answers(self) -> None:

@@ -1,4 +1,4 @@
-"""The start of a run from a row of ``enqueue`` or of an outbox, as the run's owner sees it.
+"""The start of a workflow from a row of an outbox, as the run's owner sees it. ``database/mover.py`` starts tasks.
 
 A relay sends the start directly, and stores no message. The run itself proves that its row was
 delivered. Three rules keep a row from starting a second run:
@@ -47,9 +47,9 @@ __all__ = [
 ]  # fmt: skip
 
 RELAY_PREFIX: Final = "outbox:"
-"""The name of a relay's component is this prefix plus its source: the name of a database, or ``:enqueue``."""
+"""The name of a relay's component is this prefix plus the name of its database."""
 ENQUEUE_SOURCE: Final = b":enqueue/"
-"""The prefix of ``RunRecord.row`` for a row of ``enqueue``. No database can be named ``:enqueue``."""
+"""``TaskRow.source`` of a row that was staged is this prefix and its id. No database can be named ``:enqueue``."""
 ROW_HEADER: Final = "quorate-row"
 """The header that names the source row when a start is sent as a stored message. Its value is ``RunRecord.row``,
 decoded as Latin-1."""
@@ -115,7 +115,8 @@ class RowSources:
                 answers = await self._read(_relay_of(source), [source_rows[key] for key in keys])
                 remaining.update(key for key, exists in zip(keys, answers, strict=True) if exists)
             # A message is stored before its row is deleted, so messages have to be read second.
-            remaining.update(await self.find_receivers(_relay_of(source), workflow, list(source_rows)))
+            if source + b"/" != ENQUEUE_SOURCE:
+                remaining.update(await self.find_receivers(_relay_of(source), workflow, list(source_rows)))
         return remaining
 
     async def read_head(self, relay: str) -> Head:
@@ -164,8 +165,7 @@ class RowStart(Incoming):
 
     def _check_row(self) -> Awaitable[bool]:
         check = self._sources.has_row(self.method.component, self.row)
-        if not self.row.startswith(ENQUEUE_SOURCE):
-            self._decline_if_closing(check)
+        self._decline_if_closing(check)
         return check
 
     def _decline_if_closing(self, check: asyncio.Future[bool]) -> None:

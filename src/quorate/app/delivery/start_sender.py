@@ -36,6 +36,7 @@ class RelayedRow(NamedTuple):
     message: StoredMessage
     start: bytes
     """The value for ``RunRecord.row``, or empty if the row starts no run."""
+    has_random_id: bool = False
 
 
 @final
@@ -124,7 +125,7 @@ class StartSender:
         The run of a successful start is durable. A failed start may or may not have created a run.
         """
         started, failed, self._started, self._failed = self._started, self._failed, [], []
-        for _, message, _ in started + failed:
+        for message in [row.message for row in started + failed]:
             del self.open[message.component, message.key]
             self.counts[message.component] -= 1
             self.sizes[message.component] -= len(message.arguments)

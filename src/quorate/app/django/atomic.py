@@ -7,7 +7,7 @@ from typing import Any
 from django.db import connections
 
 from quorate.app.tasks.intake.enqueuing import Enqueuer
-from quorate.app.tasks.intake.rows import Rows, task_of
+from quorate.app.tasks.intake.writing import Rows
 from quorate.errors import ConfigError
 
 __all__ = ["store_in_transaction"]
@@ -24,7 +24,7 @@ def store_in_transaction(enqueuer: Enqueuer, rows: Rows) -> bool:
     if (alias := next((alias for alias in aliases if alias in enqueuer.outboxes), None)) is None:
         option = "" if aliases[0] == "default" else f', "{aliases[0]}"'
         raise ConfigError(
-            f"cannot enqueue {task_of(rows[0][0])} inside atomic(), because it would run even after a rollback: call "
+            f"cannot enqueue {rows[0].task} inside atomic(), because it would run even after a rollback: call "
             f"quorate.app.django.database(app{option}) where the app {enqueuer.app} is declared, or enqueue it in "
             "transaction.on_commit()"
         )

@@ -26,6 +26,7 @@ from quorate._nesting import TOO_DEEP, is_too_deep
 from quorate.app.common.django_tests import inherited_url, is_django_test, is_refused
 from quorate.app.common.durations import CALL_TIMEOUT
 from quorate.app.common.entropy import random_id
+from quorate.app.core.records.tasks import RANDOM_ID_SLOT
 from quorate.app.database.drivers import connection_of
 from quorate.app.database.rows import app_column_value, first_message
 from quorate.app.database.tables import explaining_missing_tables
@@ -35,7 +36,7 @@ from quorate.app.django.options import QUEUE_PATTERN, parse_options
 from quorate.app.django.outages import wait_for_database, wait_for_workers
 from quorate.app.django.pools import THREADS
 from quorate.app.django.queues import define_queue
-from quorate.app.django.results import VERSION, Enqueued, TaskState, read_state
+from quorate.app.django.results import VERSION, Enqueued, TaskState, state_of
 from quorate.app.sync import SyncRunning
 from quorate.app.tasks.queue import parse_behind
 from quorate.errors import ConfigError, InvalidArgument, NoQuorum, Unreachable
@@ -196,9 +197,7 @@ class TaskApp:
         definition, key = self.queues[queue].__quorate__, f"{queue}-{random_id(15)}".encode()
         # Build the run's handle directly. In a forked process, Workflow.at() would reconnect to the app, which fails if
         # no worker is running. Inserting the row needs no connection to the app.
-        run: Any = q.WorkflowHandle(
-            definition, self.app._detached_caller, key, definition.slot_of(key), CALL_TIMEOUT, None
-        )
+        run: Any = q.WorkflowHandle(definition, self.app._detached_caller, key, RANDOM_ID_SLOT, CALL_TIMEOUT, None)
         after = None if enqueued.run_after is None else enqueued.run_after - enqueued.enqueued_at
         connection = connections[self.database.name]
         wait_for_database(  # a second row has the same id and input, so it starts no second run
@@ -210,8 +209,8 @@ class TaskApp:
     def find_state(self, id: object) -> TaskState | None:
         """Return the state of a task, or None if it does not exist.
 
-        A task is first a row in the outbox table, then a message of the component that relays those rows, and then a
-        run. The search follows that order, so it cannot miss a task that moves on meanwhile.
+        A task is first a row in the outbox table, then perhaps a message of the component that relays those rows, and
+        then a run. The search follows that order, so it cannot miss a task that moves on meanwhile.
         """
         if not (isinstance(id, str) and (match := _ID_PATTERN.fullmatch(id)) and match[1] in self.queues):
             return None
@@ -243,12 +242,12 @@ class TaskApp:
 
     async def _find_in_relay_or_run(self, workflow: type[q.Workflow[Enqueued, str]], id: str) -> TaskState | None:
         with contextlib.suppress(q.NoSuchRun):  # most tasks already have a run, so try that before asking the relay
-            return await read_state(workflow.at(id))
+            return await _read_state(workflow.at(id))
         relay: Any = self.database.definition.cls
         if arguments := await relay.at().first_message(workflow.__quorate__.name, id.encode()):
             return _undelivered_state(workflow, id, arguments)
         with contextlib.suppress(q.NoSuchRun):
-            return await read_state(workflow.at(id))
+            return await _read_state(workflow.at(id))
         return None
 
     def _run_blocking[T](self, call: Coroutine[Any, Any, T]) -> T | None:
@@ -270,6 +269,11 @@ class TaskApp:
             # that has open connections.
             with contextlib.closing(context.run(self.app.connect_sync(target).open)) as connection:
                 return context.run(connection.call, call)
+
+
+async def _read_state(run: q.WorkflowHandle[Enqueued, str]) -> TaskState:
+    """Return the state of a task from its row. Raises NoSuchRun."""
+    return state_of(run._program, await run._call("row"))
 
 
 def _undelivered_state(workflow: Any, id: str, arguments: bytes) -> TaskState:

@@ -1,8 +1,7 @@
-"""Django's tasks of one queue are the runs of one workflow. They wait, run and are retried as other tasks are.
+"""Django's tasks of one queue are the runs of one task. They wait, run and are retried as other tasks are.
 
-They differ in two things. The workflow has an input and a step of its own, which stored tasks rely on. And it has the
-output ``attempts``, with each attempt's worker and error. The run's record implies the first item of that output, so a
-task that succeeds at once stores no item.
+They differ in two things. That task has an input and a step of its own, which stored runs rely on. And its rows have a
+``history``, with each attempt's worker and error, which is stored together with the attempt's outcome.
 """
 
 from __future__ import annotations
@@ -10,24 +9,25 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import functools
 import traceback
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from typing import Any, Final, final
 
 import msgspec
 from django.db import close_old_connections
 
 import quorate.app as q
-from quorate.app.calling.outage_wait import within_timeout
-from quorate.app.core.records.runs import FirstAttempt
 from quorate.app.django.calls import ChildQueue, TaskCaller, TaskCanceled, run_async_task
 from quorate.app.django.options import QueueOptions
-from quorate.app.django.results import VERSION, AttemptRecord, Enqueued, TaskState, read_attempts, read_state
+from quorate.app.django.results import VERSION, Enqueued, TaskState, attempts_of, state_of
 from quorate.app.model.context import current
 from quorate.app.model.functions import call_function
 from quorate.app.tasks.children.pool import run_in_process
+from quorate.app.tasks.execution.executor import Execution
+from quorate.app.tasks.row import PastAttempt
 from quorate.app.values.tracebacks import ChildTraceback
-from quorate.app.workflows.attempts.attempt import current_attempt
+from quorate.app.workflows.attempts.attempt import Attempt
 from quorate.app.workflows.replay.program import POLICY, QueuedStep
 from quorate.errors import QuorateError
 
@@ -35,6 +35,11 @@ __all__ = ["define_queue"]
 
 TRACEBACK_BYTES_MAX: Final = 32_000
 """Only this many bytes at the end of a traceback are kept."""
+HISTORY_CHARACTERS_MAX: Final = 100_000
+"""If the tracebacks of a task are longer than this together, the oldest are cut to ``SHORT_CHARACTERS``."""
+SHORT_CHARACTERS: Final = 100
+ATTEMPTS_MAX: Final = 500
+"""A history keeps the first attempt, and the latest ones up to this number."""
 
 
 def define_queue(
@@ -42,15 +47,14 @@ def define_queue(
 ) -> type[q.Workflow[Enqueued, str]]:
     """Return the workflow of one queue."""
 
-    def perform_in_thread(self: Any, enqueued: Enqueued) -> str:
-        history = _History(self, enqueued)
-        q.wait(history.begin())
+    def perform_in_thread(self: Any) -> str:
+        history = _History(self)
         try:
-            value = caller.call(history.state, history.size_max, _wait_in_thread)
+            value = caller.call(history.state, history.size_max, functools.partial(_wait_in_thread, history.attempt))
             if (interruption := history.attempt.interruption) is not None:
                 raise interruption
         except BaseException as error:
-            if isinstance(error, concurrent.futures.CancelledError) and history.attempt.site.is_worker_stopping:
+            if isinstance(error, concurrent.futures.CancelledError) and self.execution.is_worker_stopping:
                 raise  # the worker is exiting
             if history.attempt.is_stopped:
                 history.report_if_ended(caller)
@@ -60,9 +64,8 @@ def define_queue(
         caller.send_success(history.state, value)
         return value
 
-    async def perform_in_process(self: Any, enqueued: Enqueued) -> str:
-        history = _History(self, enqueued)
-        await history.begin()
+    async def perform_in_process(self: Any) -> str:
+        history = _History(self)
         try:
             input = child.encode_input(history.state, history.size_max)
             value: str = await run_in_process(child, input, options.grace)
@@ -82,29 +85,27 @@ def define_queue(
     )
 
     class Queue(q.Workflow[Enqueued, str]):
-        attempts = q.Output(AttemptRecord)
         perform: Any = step(function)
         __quorate_queued__ = QueuedStep(
             queue, "perform", getattr(perform, POLICY), options.process, caller.describe,
-            child if options.process else None, lambda first: msgspec.msgpack.encode(_record_of(first)),
+            child if options.process else None,
         )  # fmt: skip
 
-        async def run(self, enqueued: Enqueued) -> str:
+        def check_input(self, enqueued: Enqueued) -> None:
             # Web apps are often deployed before workers, so this worker may be too old for the task. Raising here
-            # leaves the run stuck, not failed, until a newer worker takes it.
+            # leaves the run to other workers, or stuck until a newer one takes it.
             if enqueued.version != VERSION:
                 raise LookupError(f"the task is stored in version {enqueued.version}: upgrade Quorate in all workers")
             if caller.find_task(enqueued.task) is None:
                 raise LookupError(f"this worker has no task {enqueued.task!r}: deploy it, or end the run")
-            context: Any = current.get()
-            self.first_attempt = context.replay._record.first_attempt
-            value: str = await self.perform(enqueued)
-            return value
+
+        async def run(self, enqueued: Enqueued) -> str:
+            raise NotImplementedError("a worker calls perform() for each attempt")
 
     return Queue
 
 
-def _wait_in_thread(code: Coroutine[Any, Any, Any]) -> Any:
+def _wait_in_thread(attempt: Attempt, code: Coroutine[Any, Any, Any]) -> Any:
     """Run an async task on the worker's event loop, until it ends or its attempt is interrupted."""
     # Release this thread's connection. A receiver of task_started may have taken it from the pool, and the task may
     # need it.
@@ -114,73 +115,49 @@ def _wait_in_thread(code: Coroutine[Any, Any, Any]) -> Any:
     except TaskCanceled as error:
         # With keep_late, a timeout cancels the coroutine but does not interrupt the attempt. The attempt then ends with
         # whatever this thread raises, so raise TimeoutError.
-        if current_attempt.get().interruption is not None:
+        if attempt.interruption is not None:
             raise
         raise TimeoutError("the task has reached its timeout") from error
 
 
-def _record_of(first: FirstAttempt) -> AttemptRecord:
-    return AttemptRecord(1, first.worker, first.started)
-
-
 @final
 class _History:
-    """Adds the running attempt to the output ``attempts`` of its run. ``state`` is the task as that attempt sees it."""
+    """Adds the running attempt to the ``history`` of its row. ``state`` is the task as that attempt sees it."""
 
-    def __init__(self, workflow: Any, enqueued: Enqueued) -> None:
-        self.attempt: Final = current_attempt.get()
-        self.size_max: Final[int] = self.attempt.site.value_max
-        self.state = TaskState(workflow.id, enqueued, "RUNNING")
-        self._workflow = workflow
-        self._implied: list[AttemptRecord] = []
-        """The first attempt, if only the run's record may have it. It is stored before any other item."""
-
-    async def begin(self) -> None:
-        """Read the earlier attempts, and store the start of this one. The first attempt needs neither."""
-        first: FirstAttempt | None = self._workflow.first_attempt
-        if first is not None and first.state == "current":
-            self._implied = [_record_of(first)]
-            self.state = self.state._replace(attempts=self._implied)
-            return
-        try:
-            # Do not wait for an outage here, because that would use up the time limit of the task's code.
-            earlier = await within_timeout(read_attempts(self._workflow.at(self.state.id)), 0.0)
-        except QuorateError:  # the task's code has not run yet, so retry without counting a failed attempt
-            raise q.RetryAfter(1.0) from None
-        if first is not None and earlier == [_record_of(first)]:
-            self._implied = earlier
-        record = AttemptRecord(len(earlier) + 1, self.attempt.site.worker_name, q.now().timestamp())
-        self.state = self.state._replace(attempts=[*earlier, record])
-        await self._store(record)
+    def __init__(self, queue: Any) -> None:
+        self._queue = queue
+        self._execution: Final[Execution] = queue.execution
+        if (attempt := self._execution.attempt) is None:  # its thread has begun too late
+            raise concurrent.futures.CancelledError
+        self.attempt: Final = attempt
+        row, program = self._execution.claimed.row, self._execution.program
+        self.state = TaskState(row.id, program.decode(queue.input, Enqueued, "the input"), "RUNNING", attempts_of(row))
+        self._execution.history = _bounded(self.state.attempts)
+        self.size_max: Final[int] = self._execution.value_max - len(msgspec.msgpack.encode(self._execution.history))
 
     async def add_error(self, raised: BaseException) -> BaseException | None:
-        """Store how the attempt has failed. If no attempt follows, return the error that ends the task."""
+        """Note how the attempt has failed. If no attempt follows, return the error that ends the task."""
         interruption = self.attempt.interruption
         error = interruption or raised
-        if isinstance(interruption, q.Canceled):  # this error belongs to the task, as in read_state()
+        if isinstance(interruption, q.Canceled):  # this error belongs to the task, as in state_of()
             self.state = self.state._replace(errors=[(_path_of(error), str(error))])
-            await self._store()
-        elif isinstance(error, q.RetryAfter):
-            await self._store()
-        else:
-            record = msgspec.structs.replace(
-                self.state.attempts[-1], error_class=_path_of(error), traceback=_format_traceback(error, raised)
-            )
-            self.state = self.state._replace(attempts=[*self.state.attempts[:-1], record])
-            await self._store(record)
+        elif not isinstance(error, q.RetryAfter):
+            *earlier, own = self.state.attempts
+            own = PastAttempt(own.worker, own.started, _path_of(error), _format_traceback(error, raised))
+            self.state = self.state._replace(attempts=[*earlier, own])
+            self._execution.history = _bounded(self.state.attempts)
         return error if await self.attempt.is_last_failure(error) else None
 
     def report_if_ended(self, caller: TaskCaller) -> None:
         """Send ``task_finished`` if the attempt was stopped because an operator has ended its run. Thread-safe.
 
-        Only the run's owner knows why the attempt was stopped. The owner may be waiting for this attempt to end, so the
-        request is sent in the background.
+        Only the row says why the attempt was stopped. It is read in the background.
         """
-        site, context = self.attempt.site, current.get()
+        site, context = self._execution, current.get()
 
         async def report() -> None:
             try:
-                state = await read_state(self._workflow.at(self.state.id))
+                state = state_of(site.program, await self._queue.at(self.state.id)._call("row"))
             except QuorateError:  # the run is erased, or an outage has stopped the attempt
                 return
             reason = dict(state.errors).get("quorate.errors.Canceled")
@@ -196,10 +173,19 @@ class _History:
         with contextlib.suppress(RuntimeError):  # the loop is closed
             site.worker_tasks.loop.call_soon_threadsafe(start)
 
-    async def _store(self, *records: AttemptRecord) -> None:
-        implied, self._implied = self._implied, []
-        for record in (*implied, *records):
-            await self._workflow.attempts.emit(record)
+
+def _bounded(attempts: Sequence[PastAttempt]) -> tuple[PastAttempt, ...]:
+    """Return the part of a task's attempts that its row keeps."""
+    if len(attempts) > ATTEMPTS_MAX:
+        attempts = [attempts[0], *attempts[1 - ATTEMPTS_MAX :]]
+    kept, size = list[PastAttempt](), 0
+    for attempt in reversed(attempts):
+        size += len(attempt.traceback)
+        is_cut = size > HISTORY_CHARACTERS_MAX
+        kept.append(
+            msgspec.structs.replace(attempt, traceback=attempt.traceback[-SHORT_CHARACTERS:]) if is_cut else attempt
+        )
+    return tuple(reversed(kept))
 
 
 def _path_of(error: BaseException) -> str:

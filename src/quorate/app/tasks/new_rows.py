@@ -15,9 +15,10 @@ from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.replay.program import Program
 from quorate.errors import InvalidArgument
 
-__all__ = ["check_same_input", "input_in", "new_row", "start_arguments"]
+__all__ = ["check_same_input", "input_in", "new_row", "start_arguments", "start_with_arguments"]
 
 INCARNATION_LENGTH: Final = 16
+_ARRAY_OF_ONE: Final = 0x91
 
 _numbers: Final = itertools.count()
 """Keeps the order of the rows that this process creates within one tick of its clock."""
@@ -37,11 +38,14 @@ def new_row(
         enqueued, due, next(_numbers), options.group, options.priority or 0,
         None if options.deadline is None else enqueued + options.deadline, headers,
         signature=signature, has_random_id=has_random_id, origin=options.origin, source=source,
+        history=() if program.task is None else None,  # only Django's queues have no Task
     )  # fmt: skip
 
 
 def input_in(arguments: bytes) -> bytes:
     """Return the input among the encoded arguments of a start, with its flags. Raises DecodeError or IndexError."""
+    if arguments[0] == _ARRAY_OF_ONE:  # fast path
+        return arguments[1:]
     input = bytes(_split(arguments)[0])
     return flags.copy_flags(input, arguments) if flags.is_secret(arguments) else input
 
@@ -49,6 +53,14 @@ def input_in(arguments: bytes) -> bytes:
 def start_arguments(input: bytes) -> bytes:
     """Return the encoded arguments of ``start`` for an encoded input."""
     return flags.build_array([input])
+
+
+def start_with_arguments(row: TaskRow) -> bytes:
+    """Return the encoded arguments of the ``start_with`` that would create a new row again."""
+    after = round(row.due - row.enqueued, 6)  # a time since 1970 has no more digits than that
+    deadline = None if row.deadline is None else round(row.deadline - row.enqueued, 6)
+    options = StartOptions(row.group, row.priority or None, after, deadline, row.enqueued, row.origin)
+    return flags.build_array([row.input, msgspec.msgpack.encode(options)])
 
 
 def check_same_input(program: Program, input: Any, row: TaskRow) -> None:

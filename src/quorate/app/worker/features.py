@@ -6,11 +6,13 @@ from quorate.app.database.relay import Databases
 from quorate.app.jobs.scheduler import JobScheduler
 from quorate.app.limits.client import LimitClients
 from quorate.app.limits.limit import open_clients
-from quorate.app.tasks.intake.relay import IncomingTasks
+from quorate.app.tasks.editor import RowEditor
+from quorate.app.tasks.intake.mover import StagingMover
+from quorate.app.tasks.intake.staging import StagedStore
 from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.setup import WorkerSetup
 
-__all__ = ["open_databases", "open_incoming_tasks", "open_jobs", "open_limits"]
+__all__ = ["open_databases", "open_jobs", "open_limits", "open_movers"]
 
 
 def open_jobs(setup: WorkerSetup, components: WorkerComponents) -> JobScheduler | None:
@@ -36,14 +38,23 @@ def open_databases(setup: WorkerSetup, components: WorkerComponents) -> Database
     return databases
 
 
-def open_incoming_tasks(setup: WorkerSetup, components: WorkerComponents) -> IncomingTasks | None:
-    """Return the access to the rows of ``enqueue``, or None if the app has no task."""
-    if not setup.has_tasks:
+def open_incoming_tasks(setup: WorkerSetup, components: WorkerComponents) -> None:
+    """Do nothing. This goes together with its call in ``running.py``."""
+
+
+def open_movers(
+    setup: WorkerSetup, components: WorkerComponents, editor: RowEditor, databases: Databases | None
+) -> StagingMover | None:
+    """Let rows of tasks come in from outboxes. Return the mover of staged rows, or None unless a table has the rows."""
+    if databases is not None:
+        databases.editor = editor
+    if not isinstance(store := editor.store, StagedStore):
         return None
-    table = setup.watcher.table
-    incoming = IncomingTasks(setup.client, components.receivers, table, components.outbox, setup.runtime.clock)
-    setup.resources.add({IncomingTasks: incoming})
-    return incoming
+    programs, tasks = {program.name: program for program in setup.programs}, components.host.environment.tasks
+    mover = StagingMover(store, editor, programs, setup.watcher.table, tasks, setup.get_name)
+    setup.stack.callback(mover.close)
+    setup.watcher.listen(mover.follow_table)
+    return mover
 
 
 def open_limits(setup: WorkerSetup, components: WorkerComponents) -> LimitClients:

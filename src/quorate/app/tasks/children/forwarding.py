@@ -1,6 +1,6 @@
 """How a child of ``process=True`` enqueues through its worker. Both ends use a socket that serves nothing else.
 
-The child sends its rows and their timeout, and the worker answers with None or with the error.
+The child sends its rows and their timeout, and the worker answers with what its store has returned or raised.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, final
 
 from quorate.app.tasks.children.frames import read_frame, receive_frame, to_frame
-from quorate.app.tasks.intake.rows import Rows
+from quorate.app.tasks.intake.writing import Rows
 from quorate.app.values.exceptions import is_outage_or_refusal
 from quorate.errors import ConnectionLost, QuorateError
 
 __all__ = ["StoreRows", "WorkerDestination", "serve_child"]
 
-type StoreRows = Callable[[Rows, float | None], Awaitable[None]]
+type StoreRows = Callable[[Rows, float | None], Awaitable[Rows]]
 
 
 @final
@@ -34,23 +34,24 @@ class WorkerDestination:
         self._answers = connection.makefile("rb")
         self._thread = ThreadPoolExecutor(1, "quorate-enqueue")
 
-    def store(self, rows: Rows, timeout: float | None) -> None:
+    def store(self, rows: Rows, timeout: float | None) -> Rows:
         """See :class:`Destination`."""
-        self._thread.submit(self._ask, rows, timeout).result()
+        return self._thread.submit(self._ask, rows, timeout).result()
 
-    async def astore(self, rows: Rows, timeout: float | None) -> None:
+    async def astore(self, rows: Rows, timeout: float | None) -> Rows:
         """See :class:`Destination`."""
-        await asyncio.wrap_future(self._thread.submit(self._ask, rows, timeout))
+        return await asyncio.wrap_future(self._thread.submit(self._ask, rows, timeout))
 
-    def _ask(self, rows: Rows, timeout: float | None) -> None:
+    def _ask(self, rows: Rows, timeout: float | None) -> Rows:
         answer: Any = None
         with contextlib.suppress(OSError):
             self._connection.sendall(to_frame((rows, timeout)))
             answer = read_frame(self._answers)
         if answer is None:
             raise ConnectionLost("the worker of this child process has not answered, because it is stopping")
-        if answer[0] is not None:
+        if isinstance(answer[0], QuorateError):
             raise answer[0]
+        return list(answer[0])
 
 
 async def serve_child(connection: socket.socket, store: StoreRows) -> None:
@@ -59,10 +60,10 @@ async def serve_child(connection: socket.socket, store: StoreRows) -> None:
         while True:
             rows, timeout = await receive_frame(connection)
             try:
-                await store(rows, timeout)
+                rivals = await store(rows, timeout)
             except QuorateError as error:
                 error._is_from_store = is_outage_or_refusal(error)  # the child gets no traceback to judge it by
                 answer = to_frame((error,))
             else:
-                answer = to_frame((None,))
+                answer = to_frame((rivals,))
             await asyncio.get_running_loop().sock_sendall(connection, answer)

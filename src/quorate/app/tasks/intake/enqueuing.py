@@ -8,12 +8,9 @@ from __future__ import annotations
 import abc
 import asyncio
 import contextlib
-import itertools
 import os
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Protocol, final
-
-import msgspec
 
 from quorate import aio
 from quorate.api.client import Client
@@ -22,15 +19,19 @@ from quorate.api.core import Core
 from quorate.app.calling.outage_wait import begin_blocking_wait, begin_outage_wait
 from quorate.app.common.django_tests import environment_url, inherited_url, is_refused, refuse_real_url
 from quorate.app.common.durations import FOREVER_SECONDS, DefaultTimeout, Duration, to_seconds
-from quorate.app.core._core import StepContext, new_message_id
+from quorate.app.core._core import StepContext
 from quorate.app.model.clock import outside_clock
 from quorate.app.model.context import Runtime, current, read_only_refusal
 from quorate.app.model.definition import Definition
 from quorate.app.model.functions import resolve, wait
-from quorate.app.tasks.intake.rows import VERSION, IncomingRow, Rows, lane_for, store_rows
+from quorate.app.tasks.editor import RowEditor
 from quorate.app.tasks.intake.shared_writes import store_rows_batched
+from quorate.app.tasks.intake.writing import Rows, store_rows
+from quorate.app.tasks.new_rows import check_same_input, input_in, new_row
+from quorate.app.tasks.row import TaskRow
 from quorate.app.workflows.handle import WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
+from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.client.embedded import EmbeddedBackend
 from quorate.client.urls import VARIABLE
@@ -50,11 +51,10 @@ __all__ = [
     "url_finders",
 ]  # fmt: skip
 
-BATCH_ROWS: Final = 1016
+BATCH_ROWS: Final = 1000
 BATCH_BYTES: Final = 1 << 20
-"""``enqueue_many`` keeps this many rows, or about this many bytes, in memory. They fill eight transactions of nodes."""
+"""``enqueue_many`` keeps this many rows, or about this many bytes, in memory."""
 
-_encode: Final = msgspec.msgpack.Encoder().encode
 _thread_runner: Final = ThreadRunner()
 _clients: Final[dict[str, Client]] = {}
 """The client for each URL. All apps share it, and it connects again after a fork."""
@@ -68,10 +68,10 @@ transaction_hooks: Final[set[Callable[[Enqueuer, Rows], bool]]] = set()
 
 
 class Destination(Protocol):
-    """Stores the rows of one app. Both methods raise the errors of :func:`store_rows`."""
+    """Stores the rows of one app. Both methods return and raise what :func:`store_rows` does."""
 
-    def store(self, rows: Rows, timeout: float | None) -> None: ...
-    async def astore(self, rows: Rows, timeout: float | None) -> None: ...
+    def store(self, rows: Rows, timeout: float | None) -> Rows: ...
+    async def astore(self, rows: Rows, timeout: float | None) -> Rows: ...
 
 
 class Recorder(abc.ABC):
@@ -90,6 +90,11 @@ class Recorder(abc.ABC):
         """Return the input of a recorded task, or None."""
 
 
+class _Engine(Protocol):
+    @property
+    def editor(self) -> RowEditor: ...
+
+
 class RunningApp(Protocol):
     """The attributes of :class:`Running` that an :class:`Enqueuer` uses."""
 
@@ -100,6 +105,8 @@ class RunningApp(Protocol):
     def process(self) -> int: ...
     @property
     def inherited_url(self) -> str: ...
+    @property
+    def tasks(self) -> _Engine | None: ...
 
 
 def enqueue_through(worker: Destination, app: str) -> None:
@@ -107,9 +114,9 @@ def enqueue_through(worker: Destination, app: str) -> None:
     _workers[app, os.getpid()] = worker
 
 
-async def store_with_client(client: aio.Client, rows: Rows, timeout: float | None) -> None:
+async def store_with_client(client: aio.Client, rows: Rows, timeout: float | None) -> Rows:
     """Store rows with a client in an app's namespace that belongs to the running event loop."""
-    await client._runner.run(store_rows(client._core, rows, timeout))
+    return await client._runner.run(store_rows(client._core, rows, timeout))
 
 
 @final
@@ -118,8 +125,6 @@ class Enqueuer:
 
     def __init__(self, app: str, connections: Sequence[RunningApp]) -> None:
         self.app: Final = app
-        self.numbers: Final = itertools.count()
-        """Keeps the order of the rows that this process writes within one tick of its clock."""
         self.substitute: Destination | None = None
         """The destination that receives the rows instead of the cluster, inside ``capture()`` or ``run_inline()``."""
         self.outboxes: Final[dict[str, Callable[[Any, Rows], None]]] = {}
@@ -132,28 +137,31 @@ class Enqueuer:
         """The recorder of the active ``capture()``, or None."""
         return self.substitute if self.substitute is not None and isinstance(self.substitute, Recorder) else None
 
-    def store(self, rows: Rows, timeout: float | None) -> None:
+    def store(self, rows: Rows, timeout: float | None) -> Rows:
         """See :class:`Destination`."""
         if (other := self.substitute or _workers.get((self.app, os.getpid()))) is not None:
-            other.store(rows, timeout)
-        else:
-            client = self._find_client()
-            _thread_runner.run(store_rows(self._connect() if client is None else client._core, rows, timeout))
+            return other.store(rows, timeout)
+        running = self._find_running()
+        return _thread_runner.run(
+            store_rows(self._connect() if running is None else running.client._core, rows, timeout)
+        )
 
-    async def astore(self, rows: Rows, timeout: float | None) -> None:
+    async def astore(self, rows: Rows, timeout: float | None) -> Rows:
         """See :class:`Destination`."""
-        loop = asyncio.get_running_loop()
         if (other := self.substitute or _workers.get((self.app, os.getpid()))) is not None:
-            await other.astore(rows, timeout)
-        elif (client := self._find_client()) is not None and client._runner._loop is loop:
-            await store_rows_batched(client, rows, timeout)
-        else:
-            await _runner_of(loop).run(store_rows(self._connect() if client is None else client._core, rows, timeout))
+            return await other.astore(rows, timeout)
+        loop, running = asyncio.get_running_loop(), self._find_running()
+        if running is not None and running.client._runner._loop is loop:
+            # The editor has no timeout for a single request.
+            editor = running.tasks.editor if running.tasks is not None and timeout is None else None
+            return await store_rows_batched(running.client, editor, rows, timeout)
+        core = self._connect() if running is None else running.client._core
+        return await _runner_of(loop).run(store_rows(core, rows, timeout))
 
-    def _find_client(self) -> aio.Client | None:
-        """Return the client of the newest running instance in this thread's event loop, or else of the newest of all.
+    def _find_running(self) -> RunningApp | None:
+        """Return the newest running instance in this thread's event loop, or else the newest of all.
 
-        A client survives a fork, unless its node runs in the parent.
+        Its client survives a fork, unless its node runs in the parent.
         """
         loop, newest = asyncio._get_running_loop(), None
         for connection in self._connections[::-1]:
@@ -161,8 +169,8 @@ class Enqueuer:
                 continue
             if connection.process == os.getpid() or not isinstance(connection.client._core.backend, EmbeddedBackend):
                 if connection.runtime.loop is loop:
-                    return connection.client
-                newest = newest or connection.client
+                    return connection
+                newest = newest or connection
         return newest
 
     def _connect(self) -> Core:
@@ -195,12 +203,13 @@ def _runner_of(loop: asyncio.AbstractEventLoop) -> TaskRunner:
 class Enqueuing:
     """One call of ``enqueue`` or of its relatives. The constructor raises if the current code must not enqueue.
 
-    ``prepare`` takes the arguments of the task's function, and returns the id and the input of a run.
+    ``prepare`` takes the arguments of the task's function, and returns the id and the input of a run. ``has_random_id``
+    says that those ids are neither chosen by the program nor derived.
     """
 
     def __init__(
         self, enqueuer: Enqueuer, definition: Definition, options: StartOptions, timeout: Duration,
-        prepare: Callable[..., tuple[str, Any]],
+        prepare: Callable[..., tuple[str, Any]], has_random_id: bool = False,
     ) -> None:  # fmt: skip
         self._context = context = current.get()
         self._task = definition.name
@@ -212,27 +221,28 @@ class Enqueuing:
         if not isinstance(timeout, DefaultTimeout):
             self._timeout = min(to_seconds(timeout, "timeout", may_be_infinite=True), FOREVER_SECONDS - 1)
         self._clock = outside_clock() if context is None else context.runtime.clock
-        self._method = definition.methods["start_with"]
+        self._program: Program = definition.cls.__quorate_program__  # type: ignore[attr-defined]
+        self._method, self._has_random_id = definition.methods["start"], has_random_id
         self._headers = definition.extensions.outgoing_headers()
-        self._lane = lane_for(self._task, options.priority or 0, options.group)
-        self._suffix = new_message_id()[:16].encode()
-        self._rows: list[tuple[bytes, bytes]] = []
+        self._rows: list[TaskRow] = []
+        self._rivals: Rows = ()
         self._size = self._stored = 0
 
-    def _add(self, arguments: Sequence[Any], named: dict[str, Any]) -> str:
-        """Add the row for one run, and return the id of that run."""
-        now, method = self._clock.now(), self._method
+    def _add(self, arguments: Sequence[Any], named: dict[str, Any]) -> tuple[str, Any]:
+        """Add the row for one run, and return the id and the input of that run."""
         try:
             id, input = self._prepare(*arguments, **named)
-            data = method.encode_message((input, msgspec.structs.replace(self._options, since=now)), {})
+            data = input_in(self._method.encode_message((input,), {}))
         except (InvalidArgument, LimitExceeded) as error:  # the checks are those of start(), and name that method
             error.args = (str(error).replace(f"{self._task}.start()", f"{self._task}.enqueue()", 1),)
             raise
-        name = b"%b%014x%08x%b" % (self._lane, int(now * 1e6), next(self._enqueuer.numbers) % 2**32, self._suffix)
-        row = IncomingRow(VERSION, id, data, self._headers, method.signature)
-        self._rows.append((name, _encode(row)))
+        row = new_row(
+            self._program, id, data, self._options, self._clock.now(), headers=self._headers,
+            signature=self._method.signature, has_random_id=self._has_random_id,
+        )  # fmt: skip
+        self._rows.append(row)
         self._size += len(data)
-        return id
+        return id, input
 
     def _store(self) -> None:
         if self._context is not None and (barrier := self._context.barrier) is not None:
@@ -248,7 +258,7 @@ class Enqueuing:
 
     def _write(self, timeout: float | None) -> None:
         try:
-            self._enqueuer.store(self._rows, timeout)
+            self._rivals = self._enqueuer.store(self._rows, timeout)
         except QuorateError as error:
             self._drop_stored_rows(error)
             raise
@@ -262,13 +272,13 @@ class Enqueuing:
 
     async def _awrite(self, timeout: float | None) -> None:
         try:
-            await self._enqueuer.astore(self._rows, timeout)
+            self._rivals = await self._enqueuer.astore(self._rows, timeout)
         except QuorateError as error:
             self._drop_stored_rows(error)
             raise
 
     def _drop_stored_rows(self, error: QuorateError) -> None:
-        """Keep only the rows that may be missing. They keep their names and ids, so writing them again adds no run."""
+        """Keep only the rows that may be missing. They keep their ids, so writing them again adds no run."""
         count = error.stored or 0
         self._stored, self._rows = self._stored + count, self._rows[count:]
 
@@ -276,23 +286,31 @@ class Enqueuing:
 
     def store_one(self, arguments: Sequence[Any], named: dict[str, Any]) -> str:
         """Store one task, and return its id."""
-        id = self._add(arguments, named)
+        id, input = self._add(arguments, named)
         try:
             self._store()
         except Indeterminate as error:
             self._name_run(error, id)
             raise
+        self._check_rivals(id, input)
         return id
 
     async def astore_one(self, arguments: Sequence[Any], named: dict[str, Any]) -> str:
         """Do the same as :meth:`store_one` in an event loop."""
-        id = self._add(arguments, named)
+        id, input = self._add(arguments, named)
         try:
             await self._astore()
         except Indeterminate as error:
             self._name_run(error, id)
             raise
+        self._check_rivals(id, input)
         return id
+
+    def _check_rivals(self, id: str, input: Any) -> None:
+        """Raise InvalidArgument if the id belongs to a run with other arguments."""
+        for row in self._rivals:
+            if row.id == id:  # a shared write returns the rivals of all its rows
+                check_same_input(self._program, input, row)
 
     def _name_run(self, error: Indeterminate, id: str) -> None:
         error.id = id
