@@ -16,7 +16,7 @@ import heapq
 import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from typing import Final, NamedTuple, final
+from typing import Final, Literal, NamedTuple, final
 
 from msgspec.structs import replace
 
@@ -84,7 +84,13 @@ class StagedStore:
         return rows
 
     async def list_rows(
-        self, task: str, status: Status, *, after: tuple[float, str] | None, reverse: bool, limit: int
+        self,
+        task: str,
+        status: Status | Literal["retrying"],
+        *,
+        after: tuple[float, str] | None,
+        reverse: bool,
+        limit: int,
     ) -> list[Stored]:
         """See :class:`TaskStore`."""
         staged: list[Stored] = []
@@ -105,7 +111,7 @@ class StagedStore:
             for state, count in staged.by_state.items():
                 by_state["waiting" if state == "executing" else state] += count
             dues = [due for due in (own.oldest_due, staged.oldest_due) if due is not None]
-            counts[task] = Counts(dict(by_state), min(dues, default=None))
+            counts[task] = Counts(dict(by_state), min(dues, default=None), own.recent + staged.recent)
         return counts
 
     async def read_all(self) -> AsyncIterator[list[Stored]]:

@@ -133,10 +133,10 @@ class _ClientAccess:
         core = self._core
         if core.backend.capabilities.service == "postgresql":
             with lazy_import():
-                from quorate.app.tasks.stores import postgres
+                from quorate.app.tasks.stores.postgres import flows as table
 
-            if (are_new := (yield from postgres.insert_rows(core, rows, self._timeout))) is not None:
-                self._driver = postgres
+            if (are_new := (yield from table.insert_rows(core, rows, self._timeout))) is not None:
+                self._driver = table
                 return are_new
         self._driver = keys
         while True:
@@ -146,10 +146,11 @@ class _ClientAccess:
                 yield from _allow_enqueuing(core, rows[0].task, self._timeout)
 
     def get(self, row_keys: Sequence[RowKey]) -> Flow[list[Stored | None]]:
-        return self._driver.get_rows(self._core, row_keys, self._timeout)  # type: ignore[no-any-return]
+        # If the table has just gone, the rows count as missing, and their insertion finds the new place.
+        return (yield from self._driver.get_rows(self._core, row_keys, self._timeout)) or [None] * len(row_keys)
 
     def change(self, changes: Sequence[Change]) -> Flow[list[bool]]:
-        return self._driver.change_rows(self._core, changes, self._timeout)  # type: ignore[no-any-return]
+        return (yield from self._driver.change_rows(self._core, changes, self._timeout)) or [False] * len(changes)
 
 
 def _allow_enqueuing(core: Core, task: str, timeout: float | None) -> Flow[None]:
