@@ -57,6 +57,7 @@ def test_workers_upgrade_once_beside_an_open_transaction_of_an_old_one(postgres,
         "1",
         "1",
         "2",
+        "3",
     ]
     assert routines(postgres, schema) == routines(postgres, role_of(fresh))
     assert deposit(url, store) == 1
@@ -107,4 +108,4 @@ def test_interrupted_upgrade_leaves_nothing_and_is_repeated(postgres, url):
     asyncio.run(main())
     assert routines(postgres, schema) == before
     assert deposit(url, store) == 1
-    assert postgres.sql(f"TABLE {schema}.quorate_upgrades").split() == ["1", "2"]
+    assert postgres.sql(f"TABLE {schema}.quorate_upgrades").split() == ["1", "2", "3"]

@@ -206,6 +206,15 @@ class Pool:
                 return connection
         raise _closed_error()
 
+    def acquire_if_idle(self, connection: PooledConnection) -> bool:
+        """Lend this very connection, as to end its LISTEN, and return True. Return False if it is not idle."""
+        if connection not in self._idle:
+            return False
+        self._idle.remove(connection)
+        self._idle.append(connection)
+        self._lend(False)
+        return True
+
     def release(self, connection: PooledConnection, *, is_reusable: bool) -> None:
         """Return a connection to the pool. No waiter gets it before the caller has had the chance to suspect it."""
         self._lent_count -= 1

@@ -42,7 +42,7 @@ def new_tunnel(client: Client) -> Tunnel | None:
 def new_tunnel_service(tunnel: Tunnel, client: Client, binding: Binding) -> TunnelService:
     """Return a worker's tunnel service. It shares the store's connections, or the client's if the store is separate."""
     if binding.is_alone and binding.catalog is not None:
-        return TunnelService(tunnel, binding.catalog._database.fetch)
+        return TunnelService(tunnel, binding.catalog.database.fetch)
     service = postgres_of(client)
     assert service is not None, "there is a tunnel"
 

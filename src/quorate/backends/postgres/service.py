@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final, final
 
 from quorate.backends.layout import Layout
@@ -21,6 +21,7 @@ from quorate.backends.reply import Reply, settled
 from quorate.backends.service import Session, Use
 from quorate.backends.urls import ServiceUrl
 from quorate.client.capabilities import Capabilities
+from quorate.postgres.database import Database
 from quorate.postgres.url import DatabaseUrl
 
 __all__ = ["Postgres"]
@@ -91,6 +92,10 @@ class Postgres:
     def fetch(self, query: str, *arguments: object) -> Reply[list[Any]]:
         """Run a statement that does not use the coordination tables, and return its rows. Renewals have priority."""
         return self._thread.ask(self._channel.database.fetch, query, *arguments)
+
+    def ask[T](self, work: Callable[[Database], Awaitable[T]]) -> Reply[T]:
+        """Like :meth:`fetch`, for a coroutine function. It runs in the client's thread."""
+        return self._thread.ask(work, self._channel.database)
 
     def status(self) -> Reply[dict[str, Any]]:
         head = self._channel.head

@@ -3,6 +3,7 @@
 ::
 
     schema.py      the tables, the functions that use them, and their upgrade
+    schema_*.py    the later upgrades: indexes, and the rows of tasks
     catalog.py     creates and upgrades the tables; the apps of a schema, and the cluster of each
     continuity.py  notices a new server, and whether it has lost commits
     store.py       the StateStore

@@ -22,6 +22,7 @@ import contextvars
 import copy
 import functools
 import itertools
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, Literal, TypeAlias, final
 
@@ -45,8 +46,14 @@ CHANGES_MAX: Final = 3
 """How many servers one request tries."""
 TRUSTED_SECONDS: Final = WRITER_DAYS * 86_400 * 2 / 3
 """The age up to which a write's row in ``quorate_writers`` surely still exists. Older rows may have been deleted."""
+WRITES_PER_ROW: Final = 256
+"""A writer then takes a new row. While a transaction stays open, each write steps over all versions of its row."""
 
-Procedure: TypeAlias = Literal["take", "commit", "seal", "purge"]
+Procedure: TypeAlias = Literal[
+    "take", "commit", "seal", "purge", "insert_tasks", "exchange_tasks", "fence_tasks", "clear_tasks"
+]
+_COMMITS: Final = frozenset(("commit", "insert_tasks", "exchange_tasks", "fence_tasks"))
+"""The procedures that must not be repeated."""
 type Follow = Callable[[DatabaseServer | None, DatabaseServer, bool], Awaitable[None]]
 """Receives the former server, the new one, and whether commits were lost. The new one is not used if this raises."""
 
@@ -56,9 +63,10 @@ SELECT {{schema}}.quorate_server(), {{schema}}.quorate_place(), current_database
     FROM unnest($3::text[]) r (writer)
 ), (
     -- pg_restore creates the key of a table after its rows.
-    SELECT count(*) = 7 FROM pg_index WHERE indisprimary AND indrelid IN (
+    SELECT count(*) = 7 + (to_regclass('{{schema}}.quorate_tasks') IS NOT NULL)::integer FROM pg_index
+    WHERE indisprimary AND indrelid IN (
         SELECT to_regclass('{{schema}}.quorate_' || name)
-        FROM unnest(ARRAY['apps', 'slots', 'heads', 'entries', 'writers', 'indexed', 'seals']) name
+        FROM unnest(ARRAY['apps', 'slots', 'heads', 'entries', 'writers', 'indexed', 'seals', 'tasks']) name
     )
 ) FROM {{schema}}.quorate_check($1, $2)
 """
@@ -101,12 +109,19 @@ class Continuity:
         old rows.
         """
         self._has_swept = False
+        self._write_counts: Counter[str] = Counter()
+        """How many writes were acknowledged, by the name that the caller has given to their writer."""
         self._acknowledged: dict[str, tuple[int, float]] = {}
         """The number and time of the last write, by writer."""
         self._unknown_writes = self._settled_writes = 0
         """How many writes had an unknown outcome, and how many of those are settled because a later write succeeded."""
         self._standby = Standby(database)
         self._confirmations: Batcher[None, str] = Batcher(self._confirm_group)
+
+    @property
+    def is_attached(self) -> bool:
+        """Whether this object serves a worker."""
+        return self._follow is not None
 
     async def close(self) -> None:
         """Stop looking for the server, and waiting for its standby."""
@@ -240,21 +255,23 @@ class Continuity:
         writer_name: str,
         arguments: Callable[[], tuple[object, ...]],
         arrays: tuple[str, ...] = (),
+        results: int = 1,
     ) -> Any:
-        """Call a stored procedure that writes, and return its result.
+        """Call a stored procedure that writes, and return its result, or a row if it has several ``results``.
 
         ``writer_name`` names a sequence of writes that never overlap. ``arguments`` is called again for each server
         that is tried, so it can use the current ``fence``. ``arrays`` has one string for each argument: the element
         type if the argument is an array in text form, and otherwise "".
         """
-        writer, is_commit = f"{self._id} {writer_name}", procedure == "commit"
+        row_number, row_writes = divmod(self._write_counts[writer_name], WRITES_PER_ROW)
+        writer, is_commit = f"{self._id} {writer_name} {row_number}", procedure in _COMMITS
         for _ in range(CHANGES_MAX):
             run = await self._current_server_run()
             number, unknown_writes = next(self._write_numbers), self._unknown_writes
             values = (run, writer, number, *self._owner, *arguments())
-            query = _call(procedure, len(values), arrays)
+            query = _call(procedure, len(values), arrays, results)
             try:
-                [(result,)] = await self._database.fetch(query, *values, is_commit=is_commit)
+                [row] = await self._database.fetch(query, *values, is_commit=is_commit)
             except ServerChanged:
                 self._recheck_server_later(run)
                 continue
@@ -264,16 +281,25 @@ class Continuity:
             if run == self._server_run:
                 self._acknowledged[writer] = (number, lease_clock())
                 self._settled_writes = max(self._settled_writes, unknown_writes)
+                self._write_counts[writer_name] += 1
+                if row_number and not row_writes:
+                    await self._delete_writer(f"{self._id} {writer_name} {row_number - 1}")
                 if not self._has_swept:
                     self._has_swept = True
                     with contextlib.suppress(QuorateError):  # the next worker tries again
                         await self._database.fetch(_SWEEP, timeout=CONFIRM_SECONDS)
-                return result
+                return row[0] if results == 1 else row
             if is_commit:  # a new server was accepted meanwhile, without a check that it has this write
                 raise Indeterminate(
                     f"the store {self._database.url.shown} may or may not have stored the commit: it has a new server"
                 )
         raise self._changing_servers_error()
+
+    async def _delete_writer(self, writer: str) -> None:
+        """Delete a row after a later write. A server that has that write has all earlier ones."""
+        self._acknowledged.pop(writer, None)
+        with contextlib.suppress(QuorateError):  # a sweep removes it
+            await self._database.fetch(_DELETE_WRITERS, [writer], timeout=DELETE_WRITERS_SECONDS, may_cancel=False)
 
 
 @functools.cache
@@ -289,7 +315,7 @@ def _with_cluster(template: str, count: int, has_standby: bool) -> str:
 
 
 @functools.cache
-def _call(procedure: str, count: int, arrays: tuple[str, ...]) -> str:
+def _call(procedure: str, count: int, arrays: tuple[str, ...], results: int) -> str:
     casts = [""] * (count - len(arrays)) + [type and f"::text::{type}[]" for type in arrays]
     parameters = ", ".join(f"${number}{cast}" for number, cast in enumerate(casts, 1))
-    return f"CALL {{schema}}.quorate_{procedure}(NULL, {parameters})"
+    return f"CALL {{schema}}.quorate_{procedure}({'NULL, ' * results}{parameters})"

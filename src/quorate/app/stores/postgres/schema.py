@@ -9,20 +9,21 @@ from __future__ import annotations
 from typing import Final
 
 from quorate.app.stores.postgres import schema_indexes as indexes
+from quorate.app.stores.postgres import schema_tasks as tasks
 from quorate.postgres.rights import owned_like, without_public_rights
 from quorate.postgres.sql import CREATE_SCHEMA, exclusively, has_table
 
 __all__ = ["CREATE", "REWRITE", "TABLES", "UPGRADE", "UPGRADES", "VERSION", "WRITER_DAYS"]
 
 VERSION: Final = 1
-UPGRADES: Final = 2
+UPGRADES: Final = 3
 """How many upgrades of the schema this release knows."""
 WRITER_DAYS: Final = 30
 """How long a row of ``quorate_writers`` stays after its last write."""
 
 TABLES: Final = (
     "quorate_version", "quorate_apps", "quorate_slots", "quorate_heads", "quorate_entries", "quorate_upgrades",
-    "quorate_writers", "quorate_indexed", "quorate_seals",
+    "quorate_writers", "quorate_indexed", "quorate_seals", *tasks.NAMES,
 )  # fmt: skip
 
 _TABLES: Final = """
@@ -443,7 +444,14 @@ INSERT INTO {{schema}}.quorate_upgrades VALUES (2);
 {indexes.TABLES}{indexes.ROUTINES}{_COPY_OWNER_AND_GRANTS.replace("{tables}", "['quorate_indexed', 'quorate_seals']")}
 """
 
-_EVERYTHING: Final = without_public_rights(_TABLES + _CHECK + _READS + _WRITES + _UPGRADE_1 + _UPGRADE_2, TABLES)
+_UPGRADE_3: Final = f"""
+INSERT INTO {{schema}}.quorate_upgrades VALUES (3);
+{tasks.TABLES}{tasks.ROUTINES}{_COPY_OWNER_AND_GRANTS.replace("{tables}", str(list(tasks.NAMES)))}
+"""
+
+_EVERYTHING: Final = without_public_rights(
+    _TABLES + _CHECK + _READS + _WRITES + _UPGRADE_1 + _UPGRADE_2 + _UPGRADE_3, TABLES
+)
 
 CREATE: Final = exclusively(
     CREATE_SCHEMA + owned_like("quorate_kv_head", _EVERYTHING, only_members=True),
@@ -454,10 +462,11 @@ CREATE: Final = exclusively(
 _UPGRADE_ONCE: Final = f"""
     IF NOT {has_table("quorate_upgrades")} THEN {without_public_rights(_UPGRADE_1, TABLES)} END IF;
     IF NOT {has_table("quorate_indexed")} THEN {without_public_rights(_UPGRADE_2, TABLES)} END IF;
+    IF NOT {has_table("quorate_tasks")} THEN {without_public_rights(_UPGRADE_3, TABLES)} END IF;
 """
 
 UPGRADE: Final = " ".join(exclusively(_UPGRADE_ONCE).split())
-"""One statement that upgrades tables that have had no upgrade. It locks none of them, so workers keep running."""
+"""One statement that makes the upgrades that the tables lack. It locks none of them, so workers keep running."""
 
-REWRITE: Final = exclusively(f"{_CHECK}{_READS}{_WRITES}{_UPGRADE_ONCE}{_UPGRADED}{indexes.ROUTINES}")
+REWRITE: Final = exclusively(f"{_CHECK}{_READS}{_WRITES}{_UPGRADE_ONCE}{_UPGRADED}{indexes.ROUTINES}{tasks.ROUTINES}")
 """One statement that makes the functions of a renamed schema use its new name."""
