@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from quorate._process.fork_delay import lazy_import
 from quorate.aio import Client
 from quorate.app.stores.binding import read_record
+from quorate.app.tasks.intake.staging import StagedStore
 from quorate.app.tasks.stores.interface import TaskStore
 from quorate.app.tasks.stores.keys import KeyTaskStore
 
@@ -24,7 +25,9 @@ async def open_task_store(client: Client, catalog: Catalog | None) -> AsyncItera
 
     Raises ConfigError if the app's record names another database. A command that is changing the record may open any.
     """
-    store = KeyTaskStore(client) if catalog is None else await _open_table(client, catalog)
+    store: TaskStore = KeyTaskStore(client)
+    if catalog is not None:
+        store = StagedStore(await _open_table(client, catalog), store)
     try:
         yield store
     finally:
