@@ -46,14 +46,14 @@ from quorate.app.placement.writers import Writers
 from quorate.app.runtime.host import Host
 from quorate.app.state.store import StateStore
 from quorate.app.tasks.counting.offline import MeasureOutboxAt
-from quorate.app.tasks.dispatch.worker_queues import WorkerQueues
-from quorate.app.tasks.intake.relay import IncomingTasks
-from quorate.app.tasks.slots import follow_stored_slots
+from quorate.app.tasks.engine import TaskEngine
+from quorate.app.tasks.intake.mover import StagingMover
+from quorate.app.tasks.parents import ParentMail
 from quorate.app.transport.peers import Peers
 from quorate.app.transport.tokens import Prover
 from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.databases import DatabaseChecks
-from quorate.app.worker.features import open_databases, open_incoming_tasks, open_jobs, open_limits
+from quorate.app.worker.features import open_databases, open_jobs, open_limits, open_movers
 from quorate.app.worker.grants import advising_whole_prefix
 from quorate.app.worker.joining import describe_worker, join, new_membership
 from quorate.app.worker.listener import new_listener
@@ -115,10 +115,12 @@ class Running:
         """The pools and relays of this worker; None if the app has no database."""
         self.engine: Engine | None = None
         """Serves the runs of this worker; None if the app has no workflow."""
-        self.queues: WorkerQueues | None = None
-        """Brings tasks to this worker; None if the app has no task, or its store has no indexes."""
-        self.incoming: IncomingTasks | None = None
-        """This worker's access to the rows of ``enqueue``; None if the app has no task."""
+        self.tasks: TaskEngine | None = None
+        """Executes the tasks of this worker; None if the app has no task."""
+        self.mail: ParentMail | None = None
+        """Sends the outcomes of tasks to their parents; None if the app has no task."""
+        self.mover: StagingMover | None = None
+        """Moves enqueued tasks from the cluster to their table; None if they have no table."""
         self.deployment: DeploymentCheck | None = None
         """Checks the waiting runs against this code; None if the app has no workflow or no version."""
         self.scheduler: JobScheduler | None = None
@@ -146,7 +148,6 @@ class Running:
             self.watcher = TableWatcher(self.client)
             await self.watcher.start()
             stack.push_async_callback(self.watcher.stop)
-            follow_stored_slots(self.app.definitions, self.watcher, is_worker=self._options is not None)
             certificates, encryption = Certificates(self.client, self.watcher), None
             if uses_secret(client) if self.app.encrypt is None else self.app.encrypt:
                 encryption = await certificates.load()
@@ -231,12 +232,13 @@ class Running:
         self.host, self.dispatcher, self.expiry = components.host, components.dispatcher, components.expiry
         self.scheduler = open_jobs(setup, components)
         self.databases = open_databases(setup, components)
-        self.incoming = open_incoming_tasks(setup, components)
         self.limit_clients = open_limits(setup, components)
         listener = await new_listener(setup, components, binding, certificates)
         runs = WorkerRuns(setup, components, processes)
-        runs.open(listener, self.limit_clients, self.databases)
-        self.engine, self.queues = runs.engine, runs.queues
+        await runs.open(binding, listener, self.limit_clients, self.databases)
+        self.engine, self.tasks, self.mail = runs.engine, runs.tasks, runs.mail
+        if self.tasks is not None:
+            self.mover = open_movers(setup, components, self.tasks.editor, self.databases)
         if self.engine is not None and self.on_engine is not None:
             self.on_engine(self)
         components.check()
@@ -244,7 +246,7 @@ class Running:
         await database_checks.run()
 
         # 2. Connections from other processes. They stay open until the worker has left the app.
-        self.monitor = new_monitor(setup, self.host, self.limit_clients, self.databases, self.incoming)
+        self.monitor = new_monitor(setup, self.host, self.limit_clients, self.databases, None)
         self.indexes = components.open_indexes(binding, self._index_client)
         runs.report_to(self.monitor, self.databases)
         handler = open_request_handler(setup, components, runs, self.monitor, self.indexes)
@@ -264,7 +266,7 @@ class Running:
         setup.stack.push_async_callback(self.membership.stop, setup.options.stop_seconds)
 
         # 4. New work and housekeeping, which a stopping worker gives up first.
-        runs.start(self.membership, self.incoming)
+        runs.start()
         listener.start_background_work()
         start_checks(setup, components, self.monitor, self.membership)
         watch_history(setup, self.monitor)

@@ -14,7 +14,7 @@ from quorate.app.core.records.wire import PING, Call
 from quorate.app.jobs.scheduler import JobScheduler
 from quorate.app.model.definition import Definition
 from quorate.app.placement.plan import next_plan
-from quorate.app.placement.table import HAS_INCOMING, Table
+from quorate.app.placement.table import Table
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.standalone import JobContext
@@ -71,7 +71,7 @@ def find_work(running: Running, workers: Sequence[Running]) -> str:
         return "a job"
     if not _all_steps_wait_for_limits(workers, running):
         return "a step of a workflow"
-    if running.queues is not None and not running.queues.is_idle:
+    if running.tasks is not None and not (running.tasks.is_idle and running.mail and running.mail.is_idle):
         return "a queue of tasks"
     if running.limit_clients is not None and running.limit_clients.is_busy:
         return "a limit"
@@ -90,7 +90,9 @@ def _all_steps_wait_for_limits(workers: Sequence[Running], running: Running) -> 
         return True
     contexts = [one for worker in workers if worker.limit_clients for one in worker.limit_clients.waiting_contexts]
     waiting = {compute_step_id(*context.step) for context in contexts if isinstance(context, StepContext)}
-    return all(run.waits_only_for(waiting) for run in engine.busy)
+    executions = () if running.tasks is None else running.tasks.executor.running
+    are_tasks_waiting = all(one.attempt is not None and one.attempt.step_id in waiting for one in executions)
+    return are_tasks_waiting and all(run.waits_only_for(waiting) for run in engine.busy)
 
 
 def _all_jobs_wait_for_limits(running: Running, scheduler: JobScheduler) -> bool:
@@ -105,23 +107,26 @@ def _all_jobs_wait_for_limits(running: Running, scheduler: JobScheduler) -> bool
 
 
 async def drain_outboxes(workers: Sequence[Running], deadline: float) -> None:
-    """Wait until the rows of outboxes and of ``enqueue`` have become messages, except those that have to wait."""
-    await _wait_for_relay_of_tasks([worker for worker in workers if worker.incoming is not None], deadline)
-    sources = [source for worker in workers for source in (worker.databases, worker.incoming) if source is not None]
-    for relay in [relay for source in sources for relay in source.relays.values()]:
+    """Wait until the rows of outboxes have become messages or tasks, except those that have to wait."""
+    for relay in [relay for worker in workers if worker.databases for relay in worker.databases.relays.values()]:
         try:
             await asyncio.wait_for(relay.catch_up(), deadline - time.monotonic())
         except TimeoutError:
             raise RequestTimeout(f"the app has not settled, because it still relays {relay._rows_shown}") from None
+    for mover in [worker.mover for worker in workers if worker.mover is not None]:
+        await mover.catch_up()
 
 
-async def _wait_for_relay_of_tasks(workers: Sequence[Running], deadline: float) -> None:
-    """Wait until the relay of enqueued tasks runs, if there is one. Workers add it after the first ``enqueue``."""
-    if workers and (workers[0].watcher.table.has_incoming or await workers[0].client.get(HAS_INCOMING)):
-        while not any(worker.incoming and worker.incoming.relays for worker in workers):
-            if time.monotonic() > deadline:
-                raise RequestTimeout("the app has not settled, because no worker relays the enqueued tasks")
-            await workers[0].watcher.change(0.001)
+def let_tasks_catch_up(workers: Sequence[Running]) -> None:
+    """Make the workers read the rows of tasks, because the news of a row may still be on its way."""
+    for worker in workers:
+        if worker.tasks is not None:
+            worker.tasks.catch_up()
+
+
+def count_task_changes(workers: Sequence[Running]) -> int:
+    """Return a number that changes when one of the workers writes the row of a task."""
+    return sum(worker.tasks.change_count for worker in workers if worker.tasks is not None)
 
 
 async def flush_connections(callers: Sequence[Running]) -> None:
@@ -156,6 +161,8 @@ def unplaced_components(workers: Sequence[Running], caller: Running) -> Iterator
 def _is_component_placed(definition: Definition, workers: Sequence[Running], table: Table) -> bool:
     name, hosts = definition.name, {worker.name: worker.host for worker in workers if worker.host is not None}
     declaration, claims, candidates = definition.declaration, table.claims.get(name, {}), table.candidates(name)
+    if definition.is_task:
+        return True
     plan = table.plans.get(name)
     if declaration.kind not in ("sharded", "singleton"):
         if {claim.worker for claim in claims.values()} != {worker.name for worker in candidates}:
@@ -209,8 +216,8 @@ async def kill_worker(worker: Running) -> None:
         activation.take_waiting()
     host._parked.clear()
     host.drop_all()
-    if worker.queues is not None:
-        worker.queues.close()
+    if worker.tasks is not None:
+        worker.tasks.close()
     if worker.engine is not None:
         worker.engine.detached.forget_all()
     try:

@@ -34,6 +34,7 @@ from quorate.app.workflows.operations.driver import Probe
 from quorate.client.urls import is_postgres
 from quorate.errors import ConfigError, InvalidArgument, RequestTimeout, Unreachable
 from quorate.testing._app_workers import (
+    count_task_changes,
     crash_instance,
     drain_outboxes,
     empty_store,
@@ -41,6 +42,7 @@ from quorate.testing._app_workers import (
     flush_connections,
     is_placed,
     kill_worker,
+    let_tasks_catch_up,
     unplaced_components,
 )
 
@@ -173,11 +175,13 @@ class AppRig:
         """
         deadline = time.monotonic() + to_seconds(timeout, "timeout")
         while True:
+            task_changes = count_task_changes(self.workers)
+            let_tasks_catch_up(self.workers)
             await self._wait_until_quiet(deadline)
             self._has_worked = False
             await drain_outboxes(self.workers, deadline)
             await flush_connections(self._callers)  # a cast may still be on its way
-            if not (self._find_work() or self._has_worked):
+            if not (self._find_work() or self._has_worked) and task_changes == count_task_changes(self.workers):
                 return
             if time.monotonic() > deadline:
                 raise _unsettled("a chain of calls")

@@ -10,7 +10,6 @@ from typing import Final, Literal, final
 
 from msgspec.structs import replace
 
-from quorate.app.common.batches import gather_all
 from quorate.app.delivery.row_starts import RowSources
 from quorate.app.state.key import Storage
 from quorate.app.state.origins import may_repeat, next_look
@@ -19,6 +18,7 @@ from quorate.app.tasks import remnants
 from quorate.app.tasks.row import RowKey, TaskRow
 from quorate.app.tasks.stores.interface import Change, Stored
 from quorate.app.tasks.upkeep import Chore, Keeper
+from quorate.app.transport.waiting import gather_all
 from quorate.errors import QuorateError
 from quorate.store.views import Limit
 

@@ -15,7 +15,6 @@ from typing import Final, NamedTuple, final
 
 from msgspec.structs import replace
 
-from quorate.app.common.batches import gather_all
 from quorate.app.core.records.slots import Retentions
 from quorate.app.model.clock import Alarm, Clock
 from quorate.app.placement.absences import Absences
@@ -26,6 +25,7 @@ from quorate.app.tasks import transitions
 from quorate.app.tasks.editor import RowEditor
 from quorate.app.tasks.row import TaskClaim, TaskRow
 from quorate.app.tasks.stores.interface import Change, Mark, Stored
+from quorate.app.transport.waiting import gather_all
 from quorate.errors import QuorateError
 
 __all__ = ["Chore", "Keeper", "Upkeep"]

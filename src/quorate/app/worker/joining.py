@@ -65,7 +65,7 @@ async def new_membership(
     """List the worker in the app's store, and return its membership, which has not started yet."""
 
     def on_lost(worker: Worker) -> Worker:
-        runs.detached.lose_session()
+        runs.lose_session()
         return components.poison.testify(worker, was_blocked=listener.watchdog.was_blocked())
 
     async def check() -> None:
@@ -78,7 +78,7 @@ async def new_membership(
     if worker.process:
         machine = listener.signs.machine
         process = WorkerProcess(worker.process, "", worker.address, ttl, frozen_seconds, worker.encrypted, machine)
-        own_process = OwnProcess(setup.client, process, runs.detached.forget_all)
+        own_process = OwnProcess(setup.client, process, runs.give_attempts_away)
         setup.stack.push_async_callback(own_process.delete)  # in case the start fails, or the stop is canceled
     membership = Membership(
         setup.client,

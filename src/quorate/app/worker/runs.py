@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Awaitable
-from typing import cast, final
+from typing import final
 
 import msgspec
 
@@ -17,25 +17,21 @@ from quorate.app.core.records.slots import Offer
 from quorate.app.database.relay import Databases
 from quorate.app.health.monitor import HealthMonitor
 from quorate.app.history.eraser import RunEraser
-from quorate.app.history.figures import count_erasable_runs
 from quorate.app.limits.client import LimitClients
 from quorate.app.model.outages import OutageSources
 from quorate.app.placement.absences import Absences
 from quorate.app.placement.membership import Membership
 from quorate.app.placement.table import Worker
-from quorate.app.state.store import Address, IndexStore
-from quorate.app.stores.reserve import client_name
+from quorate.app.state.store import Address
+from quorate.app.stores.binding import Binding
+from quorate.app.stores.reserve import client_name, read_usage
 from quorate.app.tasks.children.pool import Processes, TaskChildren
-from quorate.app.tasks.counting.activity import OwnActivity
-from quorate.app.tasks.counting.census import SearchableStore
 from quorate.app.tasks.counting.reporter import WorkerCounts
-from quorate.app.tasks.dispatch.execution import AttemptFactory
-from quorate.app.tasks.dispatch.worker_queues import WorkerQueues
-from quorate.app.tasks.intake.deputy import RelayDeputy
+from quorate.app.tasks.engine import TaskEngine
 from quorate.app.tasks.intake.enqueuing import store_with_client
-from quorate.app.tasks.intake.pending import PendingStarts
-from quorate.app.tasks.intake.relay import IncomingTasks
+from quorate.app.tasks.parents import ParentMail
 from quorate.app.tasks.programs import store_workflows_and_tasks
+from quorate.app.tasks.stores.opening import open_task_store
 from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.listener import WorkerListener
 from quorate.app.worker.setup import WorkerSetup
@@ -44,7 +40,6 @@ from quorate.app.workflows.attempts.awaited import find_awaited_workers
 from quorate.app.workflows.attempts.detached import DetachedAttempts
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.inquiries import Inquiries
-from quorate.app.workflows.attempts.running import LeasedRun
 from quorate.app.workflows.operations.deadlock import find_deadlocks
 from quorate.app.workflows.operations.deployment import DeploymentCheck
 from quorate.app.workflows.replay.program import Program
@@ -69,7 +64,7 @@ def _runs_in_child(program: Program) -> bool:
 
 @final
 class WorkerRuns:
-    """The engine and the queues of a worker. In an app without workflows and tasks, its methods do nothing."""
+    """The engines of workflows and of tasks. In an app that has neither, its methods do nothing."""
 
     def __init__(self, setup: WorkerSetup, components: WorkerComponents, processes: Processes | None) -> None:
         self._setup, self._components = setup, components
@@ -81,12 +76,17 @@ class WorkerRuns:
         self.detached = DetachedAttempts(components.host.environment.deadlines)
         self.unfinished: UnfinishedAttempts | None = None
         self.eraser: RunEraser | None = None
-        self.queues: WorkerQueues | None = None
+        self.tasks: TaskEngine | None = None
+        self.queues = None
+        self.mail: ParentMail | None = None
+        self._has_rows_in_cluster = False
         self.deployment: DeploymentCheck | None = None
         self.counts: WorkerCounts | None = None
 
-    def open(self, listener: WorkerListener, limits: LimitClients, databases: Databases | None) -> None:
-        """Create the engine and the queues. Raises ConfigError if a workflow needs a resource that the worker lacks."""
+    async def open(
+        self, binding: Binding, listener: WorkerListener, limits: LimitClients, databases: Databases | None
+    ) -> None:
+        """Create the two engines. Raises ConfigError if a workflow needs a resource that the worker lacks."""
         setup, components = self._setup, self._components
         if not setup.programs:
             return
@@ -106,43 +106,32 @@ class WorkerRuns:
             self.process,
         )
         engine.app_version = setup.options.worker.version
-        self.unfinished = UnfinishedAttempts(
-            self.detached, engine.busy, setup.watcher.table, engine.absences, components.dispatcher.scheduler,
-            has_session=components.host.is_alive, has_owner=engine.has_owner,
-            may_wait=lambda: engine.waits_for_attempts,
-        )  # fmt: skip
         self.eraser = RunEraser(components.host, engine.retention)
         if self._processes is not None:
             for program in filter(_runs_in_child, setup.programs):
                 definition = setup.definitions[program.name]
                 engine.step_pools[program] = TaskChildren(self._processes, definition, engine.require_session)
-        self._open_queues(engine, limits)
+        await self._open_tasks(engine, binding, limits)
+        self.unfinished = UnfinishedAttempts(
+            self.detached, engine.busy, self.tasks, setup.watcher.table, engine.absences,
+            components.dispatcher.scheduler, has_session=components.host.is_alive, has_owner=engine.has_owner,
+            may_wait=lambda: engine.waits_for_attempts,
+        )  # fmt: skip
         setup.resources.add({Engine: engine})
 
     def _read_store(self) -> Awaitable[object]:
         return self._store.load(Address(self._setup.programs[0].name, 0, b"any"))
 
-    def _open_queues(self, engine: Engine, limits: LimitClients) -> None:
-        setup, store = self._setup, self._store
-        programs = [program for program in setup.programs if program.queued]
-        if not programs or not isinstance(store, IndexStore):
+    async def _open_tasks(self, engine: Engine, binding: Binding, limits: LimitClients) -> None:
+        setup = self._setup
+        if not (programs := [program for program in setup.programs if program.queued]):
             return
-        pending = PendingStarts(setup.client, self._components.row_sources, setup.watcher.table)
-        count_erasable = functools.partial(count_erasable_runs, store, setup.programs, engine.clock.now)
-        factory = AttemptFactory(engine.new_token, engine.new_replay, functools.partial(LeasedRun, engine))
-        engine.queues = self.queues = queues = WorkerQueues(
-            self._components.host, setup.watcher, setup.caller, setup.get_name, programs, store, limits,
-            threads=setup.options.threads, step_pools=engine.step_pools, detached=self.detached, factory=factory,
-            pending=pending, count_erasable=count_erasable,
-        )  # fmt: skip
-        scheduler = self._components.dispatcher.scheduler
-        scheduler.on_backlog_row, scheduler.on_new_slots = queues.note_row, queues.note_new_slots
-
-        def close() -> None:
-            engine.queues = None
-            queues.close()
-
-        setup.stack.callback(close)
+        store = await setup.stack.enter_async_context(open_task_store(setup.client, binding.catalog))
+        self.tasks = tasks = TaskEngine(engine, store, programs, limits, setup.options.threads, self._processes)
+        setup.stack.push_async_callback(tasks.editor.close)
+        setup.stack.callback(tasks.close)
+        self.mail = self._components.serve_tasks(tasks)
+        self._has_rows_in_cluster = binding.catalog is None
 
     def report_to(self, monitor: HealthMonitor, databases: Databases | None) -> None:
         """Add runs and queues to the worker's health report."""
@@ -159,18 +148,6 @@ class WorkerRuns:
                 monitor.host, engine.runtime, engine.resources, setup.client, table, version
             )
             monitor.forecasts = self.deployment.forecasts
-        if self.queues is not None:
-            measure_outbox = None if databases is None else databases.measure_outbox
-            activity = OwnActivity(
-                table, setup.get_name, engine.clock.now, engine.busy, engine.run_starts, engine.run_failures
-            )
-            monitor.sample_activity = activity.sample
-            self.counts = WorkerCounts(
-                monitor.host.environment, table, setup.caller, setup.get_name, setup.client,
-                cast(SearchableStore, self._store), activity.report, measure_outbox,
-            )  # fmt: skip
-            setup.stack.callback(self.counts.close)
-            monitor.read_queues = self.counts.read_loads
 
     def list_offers(self) -> dict[str, Offer]:
         """Return what the other processes need to know about each workflow and task of this worker."""
@@ -178,11 +155,23 @@ class WorkerRuns:
             program.name: msgspec.structs.replace(
                 self._setup.definitions[program.name].offer(),
                 signals=tuple(program.signals),
-                task=self.queues and self.queues.offers.get(program.name),
+                task=self.tasks and self.tasks.offers.get(program.name),
                 erases_early_for=None if program.min_retention is None else client_name(self._setup.client),
             )
             for program in self._setup.programs
         }
+
+    def lose_session(self) -> None:
+        """Interrupt the attempts that need the worker's session."""
+        self.detached.lose_session()
+        if self.tasks is not None:
+            self.tasks.lose_session()
+
+    def give_attempts_away(self) -> None:
+        """Interrupt all attempts, because other workers may repeat them from now on."""
+        self.detached.forget_all()
+        if self.tasks is not None:
+            self.tasks.executor.stop_all()
 
     async def watch_absences(self, membership: Membership) -> None:
         """Follow the workers that have lost their session, but may still have attempts."""
@@ -209,16 +198,13 @@ class WorkerRuns:
         ask_owners, wake = Inquiries(self.engine).ask_owners, self.detached.has_new_doubts
         self._setup.cancel_at_stop(self._components.tasks.repeat(ask_owners, after=math.inf, wake=wake))
 
-    def start(self, membership: Membership, incoming: IncomingTasks | None) -> None:
+    def start(self) -> None:
         """Take new work, and check the waiting runs against this code."""
-        setup, stack = self._setup, self._setup.stack
-        if self.queues is not None:
-            self.queues.start(setup.client, membership.get_session)
-            stack.callback(self.queues.stop)
-        if self.queues is not None and incoming is not None:
-            tasks, pings, sources = self._components.tasks, self.queues.pings, self._components.row_sources
-            deputy = RelayDeputy(tasks, setup.watcher, setup.caller, setup.get_name, pings, incoming, sources)
-            stack.callback(deputy.close)
+        setup, stack, components = self._setup, self._setup.stack, self._components
+        if self.tasks is not None and self.mail is not None:
+            usage = functools.partial(read_usage, setup.client) if self._has_rows_in_cluster else None
+            self.tasks.start(components.host.storage, components.row_sources, self.mail.deliver, usage)
+            stack.callback(self.tasks.stop)
         if self.engine is not None:
             stack.callback(self.engine.stop)
         if self.deployment is not None:

@@ -24,7 +24,6 @@ from quorate.app.placement.table import Worker
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.schedules.client import Schedules
 from quorate.app.state.store import StateStore
-from quorate.app.tasks.intake.relay import find_missing_relay
 from quorate.app.tasks.queue import TaskQueue
 from quorate.app.transport.peers import Peers
 from quorate.app.workflows.replay.program import programs_of
@@ -112,8 +111,7 @@ class WorkerSetup:
     def find_undeclared(self) -> dict[str, Definition]:
         """Return those of Quorate's own components that the app needs, although this program declares none."""
         declarer, table = self.app._declarer, self.watcher.table
-        relay = find_missing_relay(declarer, self.definitions, table) if self.has_tasks else {}
-        return retired_limits(declarer, self.definitions, table.declarations) | relay
+        return retired_limits(declarer, self.definitions, table.declarations)
 
     def cancel_at_stop(self, task: asyncio.Task[None]) -> None:
         """Cancel a background task before the subsystems that have started earlier stop."""

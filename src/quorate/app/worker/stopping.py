@@ -10,6 +10,7 @@ from typing import Any, Final, final
 from quorate.app.delivery.scheduler import Scheduler
 from quorate.app.placement.absences import Absences
 from quorate.app.placement.table import Table
+from quorate.app.tasks.engine import TaskEngine
 from quorate.app.workflows.attempts.detached import DetachedAttempts, Origin
 
 __all__ = ["UnfinishedAttempts"]
@@ -24,11 +25,11 @@ class UnfinishedAttempts:
     """The attempts of a worker, as the :class:`UnfinishedWork` of its membership. ``drivers`` are its busy runs."""
 
     def __init__(
-        self, detached: DetachedAttempts, drivers: Iterable[Any], table: Table, absences: Absences,
-        scheduler: Scheduler, *, has_session: Callable[[], bool], has_owner: Callable[[Origin], bool],
-        may_wait: Callable[[], bool],
+        self, detached: DetachedAttempts, drivers: Iterable[Any], tasks: TaskEngine | None, table: Table,
+        absences: Absences, scheduler: Scheduler, *, has_session: Callable[[], bool],
+        has_owner: Callable[[Origin], bool], may_wait: Callable[[], bool],
     ) -> None:  # fmt: skip
-        self._detached, self._drivers = detached, drivers
+        self._detached, self._drivers, self._tasks = detached, drivers, tasks
         self._table, self._absences = table, absences
         self._scheduler = scheduler
         self._has_session, self._has_owner, self._may_wait = has_session, has_owner, may_wait
@@ -36,7 +37,8 @@ class UnfinishedAttempts:
     @property
     def keeps_attempts(self) -> bool:
         """See :class:`UnfinishedWork`."""
-        return self._may_wait() and bool(self._detached.attempts or self._detached.holding_runs)
+        has_tasks = self._tasks is not None and self._tasks.executor.attempts
+        return self._may_wait() and bool(self._detached.attempts or self._detached.holding_runs or has_tasks)
 
     @property
     def lacks_owners(self) -> bool:
@@ -44,7 +46,12 @@ class UnfinishedAttempts:
         return not all(map(self._has_owner, self._detached.list_doubts()))
 
     async def finish(self, deadline: float) -> None:
-        """Wait until the running steps have ended and their results are stored, or until the deadline."""
+        """Wait until the running steps and tasks have ended and their results are stored, or until the deadline."""
+        await self._wait(deadline)
+        if self._tasks is not None and self._has_session():
+            await self._tasks.give_back_unfinished()
+
+    async def _wait(self, deadline: float) -> None:
         had_peers_at = time.monotonic()
         while self._may_wait() and self._has_session() and time.monotonic() < deadline:
             detached, has_peers = self._detached.attempts.values(), len(self._table.workers) > 1
@@ -61,7 +68,7 @@ class UnfinishedAttempts:
             # waits for its result to be fetched, so wait until the run is loaded here and has asked for it.
             may_collect = has_peers and self._is_loading_runs()
             is_busy = self._detached.tokens_to_forget or any(run.has_attempts for run in self._drivers)
-            if not (must_wait or may_collect or is_busy):
+            if not (must_wait or may_collect or is_busy or (self._tasks is not None and self._tasks.has_attempts)):
                 return
             await asyncio.sleep(FINISH_POLL_SECONDS)
 

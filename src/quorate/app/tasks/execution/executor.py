@@ -72,6 +72,7 @@ class Executor:
         self.completer: Final = completer
         self.value_max: Final = value_max
         self.on_end: Final = on_end
+        self.context: Final = engine.tasks.new_context()
 
     def now(self) -> float:
         """Return the time for rows, which is that of the median of the workers' clocks."""
@@ -147,7 +148,7 @@ class Execution(Site):
     # The attempt
 
     def begin(self) -> None:
-        """Start the attempt. It runs until it first waits."""
+        """Take the places, and start the attempt in the next pass of the event loop."""
         executor, row = self._executor, self.claimed.row
         executor.room.take(row.task)
         executor.running[self] = None
@@ -155,7 +156,7 @@ class Execution(Site):
         if row.signature is None or not (
             row.signature != self._code.signature or extensions.middleware or extensions.observers
         ):
-            self._begin_attempt(row)
+            self._begin_soon(row)
         else:
             self.engine.tasks.start(self._admit(row))
 
@@ -171,7 +172,11 @@ class Execution(Site):
         except QuorateError as error:
             self._end_unstarted(self._prevented(str(error)))
         else:
-            self._begin_attempt(self._admitted)
+            self._begin_soon(self._admitted)
+
+    def _begin_soon(self, row: TaskRow) -> None:
+        """Begin outside of any asyncio task, so that an attempt that never waits needs none."""
+        self.engine.tasks.loop.call_soon(self._begin_attempt, row, context=self._executor.context)
 
     def _begin_attempt(self, row: TaskRow) -> None:
         program, is_canceled = self.program, bool(self.claimed.row.cancel)

@@ -11,7 +11,6 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Final, final
 
-from quorate.app.common.batches import gather_all
 from quorate.app.common.repeats import Repeats
 from quorate.app.common.transient import is_transient
 from quorate.app.model.retry import backoff
@@ -19,6 +18,7 @@ from quorate.app.tasks.execution.executor import Executor
 from quorate.app.tasks.execution.producer import Order, Producer
 from quorate.app.tasks.row import TaskClaim
 from quorate.app.tasks.stores.interface import Claimed, TaskStore
+from quorate.app.transport.waiting import gather_all
 from quorate.errors import NotHappened, QuorateError
 
 __all__ = ["ExecutionLoop"]
@@ -130,6 +130,8 @@ class ExecutionLoop:
         self._completer.settle(batch, changes, answer.revisions)
         for order, claimed in zip(orders, answer.claimed, strict=True):
             self._begin(order, claimed)
+        if orders:
+            await asyncio.sleep(0)  # the attempts begin, and the quickest ones end in time for the next request
         if self._check_at == math.inf and self._executor.running:
             self._check_later(CHECK_SECONDS)
 
