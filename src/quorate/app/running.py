@@ -246,10 +246,12 @@ class Running:
         await database_checks.run()
 
         # 2. Connections from other processes. They stay open until the worker has left the app.
-        self.monitor = new_monitor(setup, self.host, self.limit_clients, self.databases, None)
+        self.monitor = new_monitor(setup, self.host, self.limit_clients, self.databases)
         self.indexes = components.open_indexes(binding, self._index_client)
-        runs.report_to(self.monitor, self.databases)
-        handler = open_request_handler(setup, components, runs, self.monitor, self.indexes)
+        runs.report_to(self.monitor)
+        handler = await open_request_handler(
+            setup, components, binding, runs, self.monitor, self.indexes, self.limit_clients, self.databases
+        )
         self.server = await listener.listen(handler, secret)
         self.topics, self.deployment = listener.topics, runs.deployment
 

@@ -11,7 +11,7 @@ from quorate.app.admin import operations
 from quorate.app.admin.limits import pause_limit, read_limit
 from quorate.app.admin.queues import pause_queue, resume_queue
 from quorate.app.admin.state import Document, address_of
-from quorate.app.tasks.dispatch.roster import pause_name
+from quorate.app.tasks.roster import pause_name
 from quorate.console.apps import Apps
 from quorate.console.coordination import has_full_lease, inside
 from quorate.console.display import as_name, link

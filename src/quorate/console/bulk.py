@@ -55,7 +55,7 @@ class BulkAction:
         self.selection = Selection(filter.for_cancel() if self.verb == "cancel" else filter.for_resume())
         self.state: Literal["counting", "asking", "changing", "done", "interrupted", "failed"] = "counting"
         self.incoming = 0
-        """How many tasks that were enqueued earlier the count still waits for."""
+        """How many earlier rows of outboxes the count still waits for."""
         self.counted_at = 0.0
         self.omissions: list[str] = []
         """Notes on the tasks that may match, but were not counted."""
@@ -131,10 +131,11 @@ class BulkAction:
         self.selection, self.state, self.counted_at = selection, "asking", time.time()
 
     async def _change(self) -> None:
-        if self.verb == "cancel":
-            await cancel_runs(self._admin, self.selection, on_outcome=self._note_outcome)
-        else:
-            await resume_runs(self._admin, self.selection, deadline=self.deadline, on_outcome=self._note_outcome)
+        async with open_runs(self._admin, self._source.store) as reader:
+            if self.verb == "cancel":
+                await cancel_runs(reader, self.selection, on_outcome=self._note_outcome)
+            else:
+                await resume_runs(reader, self.selection, deadline=self.deadline, on_outcome=self._note_outcome)
         self.state = "done"
         _log.warning("done: %r", self.title)
 

@@ -33,7 +33,9 @@ VALUE_BYTES_MAX: Final = 300
 OWN: Final = b".quorate/"
 NAMES: Final = OWN + b"names/"
 
-_CONFIDENTIAL: Final = re.compile(rb"\.quorate/app/[^/]+/(secret$|live/certificates/|(state|timed|entries|incoming)/)")
+_CONFIDENTIAL: Final = re.compile(
+    rb"\.quorate/app/[^/]+/(secret$|live/certificates/|(state|timed|entries|incoming|task-(ids|waiting|claims|inputs))/)"
+)
 """Matches an app's secrets, and the rows with its encoded values. Other pages show the values with secrets masked."""
 _KINDS: Final = {
     PermitKind.MUTEX: "lock",

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
+from collections.abc import AsyncIterator
 from typing import Final
 
 from quorate.app.admin.connection import Admin
+from quorate.app.admin.run_reader import AppRuns, open_runs
 from quorate.app.admin.run_rows import DJANGO_PREFIX, RESUMABLE
-from quorate.app.admin.runs import cancel_open_run, check_may_change, control_runs, read_effects, read_signal
+from quorate.app.admin.runs import (
+    Effects,
+    RunChanges,
+    cancel_open_run,
+    check_may_change,
+    read_effects,
+    read_signal,
+)
 from quorate.app.workflows.journal.records import WorkflowStatus
-from quorate.app.workflows.operations.control import RunControl, RunReport
+from quorate.app.workflows.operations.control import RunReport
 from quorate.console.actions import Action
 from quorate.console.apps import Apps
 from quorate.console.display import as_name, link, text
@@ -28,8 +38,9 @@ PREVIEW_ROWS: Final = 100
 async def plan_run_action(apps: Apps, query: Query) -> Action:
     """Return one of ``RUN_ACTIONS``. It changes nothing. Raises InvalidArgument, or the error of a read."""
     admin, verb = (await apps.get(query["app"])).admin, query["action"].removesuffix("_from")
-    await check_may_change(admin, verb)
-    run = _Run(apps, query, await control_runs(admin).status(query["workflow"], query["id"]))
+    await check_may_change(admin, verb, query["workflow"])
+    async with _open_runs(apps, query["app"]) as reader:
+        run = _Run(apps, query, await RunChanges(reader).status(query["workflow"], query["id"]))
     if verb == "resume":
         if run.shown.status not in RESUMABLE:
             raise InvalidArgument(f"{run.name} is {run.shown.status}: only stuck and failed runs can be resumed")
@@ -38,6 +49,13 @@ async def plan_run_action(apps: Apps, query: Query) -> Action:
     if verb == "signal":
         return await _plan_signal(admin, run, query)
     return _plan_cancel(run) if verb == "cancel" else _plan_end(run)
+
+
+@contextlib.asynccontextmanager
+async def _open_runs(apps: Apps, app: str) -> AsyncIterator[AppRuns]:
+    source = (await apps.get(app)).source
+    async with open_runs(source.admin, source.store) as reader:
+        yield reader
 
 
 class _Run:
@@ -56,24 +74,38 @@ class _Run:
 
     async def read_status(self) -> WorkflowStatus:
         """Return the present status."""
-        return await control_runs((await self._apps.get(self._app)).admin).status(self.workflow, self.id)
+        async with _open_runs(self._apps, self._app) as reader:
+            return await RunChanges(reader).status(self.workflow, self.id)
+
+    async def read_report(self) -> RunReport:
+        """Return the run with its steps."""
+        async with _open_runs(self._apps, self._app) as reader:
+            return await RunChanges(reader).report(self.workflow, self.id)
+
+    async def read_effects(self, from_step: int | None) -> list[Effects]:
+        """Return what ``resume()`` would do, or nothing if the run is gone."""
+        async with _open_runs(self._apps, self._app) as reader:
+            return [effects async for effects in read_effects(reader, self.workflow, [self.id], from_step)]
 
     def check_open(self, status: WorkflowStatus) -> None:
         """Raise RunEnded if the run has ended."""
         if status.ended is not None:
             raise RunEnded(f"{self.name} has ended as {status.status}, so nothing was changed")
 
-    async def begin_change(self) -> RunControl:
-        """Return the object that changes the run. Raises InvalidArgument if the question no longer applies."""
-        admin = (await self._apps.get(self._app)).admin
-        await admin.check_may_write()
-        control = control_runs(admin)
-        status = await control.status(self.workflow, self.id)
-        if status.started != self.shown.started:
-            raise InvalidArgument(f"another run has the id {self.id!r} now, so nothing was changed: look at it first")
-        if self.shown.ended is None:
-            self.check_open(status)
-        return control
+    @contextlib.asynccontextmanager
+    async def changing(self) -> AsyncIterator[RunChanges]:
+        """Yield the object that changes the run. Raises InvalidArgument if the question no longer applies."""
+        async with _open_runs(self._apps, self._app) as reader:
+            await reader.admin.check_may_write()
+            changes = RunChanges(reader)
+            status = await changes.status(self.workflow, self.id)
+            if status.started != self.shown.started:
+                raise InvalidArgument(
+                    f"another run has the id {self.id!r} now, so nothing was changed: look at it first"
+                )
+            if self.shown.ended is None:
+                self.check_open(status)
+            yield changes
 
 
 async def _plan_signal(admin: Admin, run: _Run, query: Query) -> Action:
@@ -81,7 +113,8 @@ async def _plan_signal(admin: Admin, run: _Run, query: Query) -> Action:
     value = await read_signal(admin, run.workflow, name, typed)
 
     async def send() -> None:
-        await (await run.begin_change()).signal(run.workflow, run.id, name, value)
+        async with run.changing() as changes:
+            await changes.signal(run.workflow, run.id, name, value)
 
     consequence = f"Its value is {text(typed)}. It is kept until the run waits for it."
     return Action(f"Send {name} to {run.name}", consequence, run.page, send)
@@ -89,7 +122,8 @@ async def _plan_signal(admin: Admin, run: _Run, query: Query) -> Action:
 
 def _plan_cancel(run: _Run) -> Action:
     async def cancel() -> None:
-        await cancel_open_run(await run.begin_change(), run.workflow, run.id)
+        async with run.changing() as changes:
+            await cancel_open_run(changes, run.workflow, run.id)
 
     async def is_in_effect() -> bool:
         status = await run.read_status()
@@ -101,7 +135,8 @@ def _plan_cancel(run: _Run) -> Action:
 
 def _plan_end(run: _Run) -> Action:
     async def end() -> None:
-        await (await run.begin_change()).end(run.workflow, run.id)
+        async with run.changing() as changes:
+            await changes.end(run.workflow, run.id)
 
     consequence = "None of its code runs again, and none of its steps is undone. It cannot be resumed."
     return Action(f"End {run.name}", consequence, run.page, end)
@@ -114,10 +149,10 @@ def _read_deadline(query: Query) -> tuple[int | None, str]:
     return query.integer("deadline"), f" The new deadline is {query.integer('deadline'):,} s after the repair."
 
 
-async def _describe_effects(admin: Admin, run: _Run, from_step: int | None) -> str:
+async def _describe_effects(run: _Run, from_step: int | None) -> str:
     """Describe which child runs ``resume()`` would affect. Without ``from_step``, also name the steps it repeats."""
     sentences = ""
-    async for effects in read_effects(admin, run.workflow, [run.id], from_step):
+    for effects in await run.read_effects(from_step):
         repeated = Counter(step.name for step in effects.repeated if from_step is None)
         for beginning, names in (
             ("These steps take effect again", [f"{name} ×{count:,}" for name, count in repeated.items()]),
@@ -136,10 +171,10 @@ def _resume_action(
     progress = _progress_of(report)
 
     async def resume() -> None:
-        control = await run.begin_change()
-        if _progress_of(await control.report(run.workflow, run.id)) != progress:
-            raise InvalidArgument(f"{run.name} has changed since you were asked, so it was not resumed: look again")
-        await control.resume(run.workflow, run.id, from_step=from_step, deadline=deadline)
+        async with run.changing() as changes:
+            if _progress_of(await changes.report(run.workflow, run.id)) != progress:
+                raise InvalidArgument(f"{run.name} has changed since you were asked, so it was not resumed: look again")
+            await changes.resume(run.workflow, run.id, from_step=from_step, deadline=deadline)
 
     async def is_in_effect() -> bool:
         return (await run.read_status()).status not in RESUMABLE
@@ -153,17 +188,17 @@ def _progress_of(report: RunReport) -> object:
 
 async def _plan_resume(admin: Admin, run: _Run, query: Query) -> Action:
     deadline, note = _read_deadline(query)
-    report = await control_runs(admin).report(run.workflow, run.id)
+    report = await run.read_report()
     consequence = (
         "It is replayed with the current code, and the steps that made it fail get fresh attempts. If the cause "
-        f"remains, it soon stops again.{await _describe_effects(admin, run, None)}{note}"
+        f"remains, it soon stops again.{await _describe_effects(run, None)}{note}"
     )
     return _resume_action(run, report, None, deadline, f"Resume {run.name}", consequence)
 
 
 async def _plan_resume_from(admin: Admin, run: _Run, query: Query) -> Action:
     position, (deadline, note) = query.integer("step"), _read_deadline(query)
-    report = await control_runs(admin).report(run.workflow, run.id)
+    report = await run.read_report()
     last = max((step.position for step in report.steps), default=0) + 1
     if not 1 <= position <= last:
         raise InvalidArgument(f"invalid step {position} for {run.name}: expected 1 to {last}")
@@ -172,7 +207,7 @@ async def _plan_resume_from(admin: Admin, run: _Run, query: Query) -> Action:
     repeated = [step for step in report.steps if step.kind in ("step", "call") and not 0 < step.position < position]
     consequence = (
         "It forgets its outcomes from that step on, and nothing is undone. Signals that it has read since become "
-        f"unread, and children that are open or have completed stay.{await _describe_effects(admin, run, position)}"
+        f"unread, and children that are open or have completed stay.{await _describe_effects(run, position)}"
         f"{note}"
     )
     timeline = link("runs", app=admin.name, workflow=run.workflow, id=run.id, show="all", **{"from": position})

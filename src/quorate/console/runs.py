@@ -11,7 +11,6 @@ from typing import Final, final
 
 import msgspec
 
-from quorate.app.admin.arrivals import wait_for_run_with_id
 from quorate.app.admin.offline import known_programs
 from quorate.app.admin.run_reader import open_runs
 from quorate.app.admin.run_rows import RESUMABLE, STAGES, RunFilter, RunRow
@@ -183,9 +182,6 @@ class RunPages:
                 return None
 
             runs = await read_each(workflows, describe)
-            if not any(runs.values()) and self._admin.table.has_incoming:
-                await wait_for_run_with_id(reader, workflows, id)
-                runs = await read_each(workflows, describe)
         workflow = next((workflow for workflow in workflows if runs[workflow]), None)
         if workflow is None or (state := runs[workflow]) is None:
             raise NoSuchRun(f"the run {id!r} does not exist: check the id, or search for a text in its arguments")
@@ -195,7 +191,9 @@ class RunPages:
         if reading.error is not None:
             raise reading.error
         assert reading.value is not None, "the read has ended without an error"
-        outputs = await self._outputs(workflow, id) if self._admin.table.workers else {}
+        outputs = (
+            await self._outputs(workflow, id) if self._admin.table.workers and not reader.is_task(workflow) else {}
+        )
         return show_run(reading.value, query) | {"workflow": workflow, "outputs": outputs}
 
     async def _report(self, workflow: str, id: str) -> RunReport:

@@ -1,4 +1,4 @@
-"""Finds the parts of an app that more workers would not speed up: the relay, a dispatcher, or too few slots.
+"""Finds the parts of an app that more workers would not speed up: the relay of an outbox, or too few slots.
 
 Such a part shows as a saturated worker beside others that have time. This is advice, and does not change the verdict on
 the app's health, because working off a burst at full speed is normal.
@@ -11,10 +11,10 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from quorate.app.delivery.row_starts import RELAY_PREFIX
 from quorate.app.health.status import QueueLoad, Report
 from quorate.app.placement.table import Table
-from quorate.app.tasks.dispatch.roster import Roster
-from quorate.app.tasks.intake.relay import RELAY
+from quorate.app.tasks.counting.census import find_outboxes
 
 __all__ = ["Bottleneck", "find_bottlenecks"]
 
@@ -22,12 +22,12 @@ SATURATED: Final = 0.8
 RELAXED: Final = 0.5
 """Thresholds for ``Report.utilization``."""
 TASKS_MIN: Final = 100
-"""Fewer tasks in front of a relay or a dispatcher may just be on their way."""
+"""Fewer tasks in front of a relay may just be on their way."""
 SLOTS_PER_WORKER: Final = 4
 
 
 class Bottleneck(NamedTuple):
-    """``kind`` is "relay", "dispatcher" or "slots". ``name`` is that of the queue or the component."""
+    """``kind`` is "relay" or "slots". ``name`` is that of the database or the component."""
 
     kind: str
     name: str
@@ -37,11 +37,7 @@ class Bottleneck(NamedTuple):
 def find_bottlenecks(table: Table, reports: Mapping[str, Report], queues: Sequence[QueueLoad]) -> list[Bottleneck]:
     """Return what limits an app although some of its workers have time."""
     loads = {name: report.utilization for name, report in reports.items() if report.utilization is not None}
-    return [
-        *_check_relay(table, loads, queues),
-        *_check_dispatchers(table, loads, queues),
-        *_check_slots(table, loads, reports),
-    ]
+    return [*_check_relays(table, loads, queues), *_check_slots(table, loads, reports)]
 
 
 def _hold_back(suspects: Collection[str], workers: Collection[str], loads: Mapping[str, float]) -> bool:
@@ -51,30 +47,16 @@ def _hold_back(suspects: Collection[str], workers: Collection[str], loads: Mappi
     return bool(own and others) and statistics.median_low(own) >= SATURATED and statistics.median(others) < RELAXED
 
 
-def _check_relay(table: Table, loads: Mapping[str, float], queues: Sequence[QueueLoad]) -> Iterator[Bottleneck]:
-    claim, incoming = table.claim(RELAY, 0), sum(queue.total.counts["incoming"] for queue in queues)
-    if claim is not None and incoming >= TASKS_MIN and _hold_back([claim.worker], table.workers, loads):
-        text = (
-            f"{incoming:,} enqueued tasks wait for the app's one relay, whose worker {claim.worker} is saturated: "
-            "use start(), which needs no relay, or split the app"
-        )
-        yield Bottleneck("relay", "", text)
-
-
-def _check_dispatchers(table: Table, loads: Mapping[str, float], queues: Sequence[QueueLoad]) -> Iterator[Bottleneck]:
-    roster = Roster(table)
-    for queue in queues:
-        waiting = sum(load.counts["waiting"] for task, load in queue.tasks.items() if task not in queue.paused_tasks)
-        if queue.is_paused or waiting < TASKS_MIN or queue.name not in roster.tasks:
-            continue
-        dispatcher = roster.dispatcher_of(queue.name).name
-        executors = [worker.name for worker in roster.members if worker.queues is None or queue.name in worker.queues]
-        if _hold_back([dispatcher], executors, loads):
+def _check_relays(table: Table, loads: Mapping[str, float], queues: Sequence[QueueLoad]) -> Iterator[Bottleneck]:
+    incoming = sum(queue.total.counts["incoming"] for queue in queues)
+    for database in find_outboxes(table) if incoming >= TASKS_MIN else ():
+        claim = table.claim(RELAY_PREFIX + database, 0)
+        if claim is not None and _hold_back([claim.worker], table.workers, loads):
             text = (
-                f"{waiting:,} tasks wait for the one dispatcher of the queue {queue.name}, whose worker {dispatcher} "
-                "is saturated: spread the tasks over more queues"
+                f"{incoming:,} tasks are incoming, and the one relay of the database {database} is on the saturated "
+                f"worker {claim.worker}: use enqueue() for the tasks that need no transaction"
             )
-            yield Bottleneck("dispatcher", queue.name, text)
+            yield Bottleneck("relay", database, text)
 
 
 def _check_slots(table: Table, loads: Mapping[str, float], reports: Mapping[str, Report]) -> Iterator[Bottleneck]:

@@ -104,7 +104,7 @@ async def group_failures(
     sources = []
     for workflow in await reader.select_workflows(filter):
         for state in () if workflow in skipped else states:
-            if state != "retrying" or await reader.queue_of(workflow) or not reader.admin.table.workers:
+            if state != "retrying" or reader.is_task(workflow):
                 [span] = find_spans(reader, workflow, state_filter := _in_state(filter, state))
                 sources.append(_Source(workflow, state, scan_span(reader, span, state_filter, reverse=True)))
     groups: dict[tuple[str, str, State, str], FailureGroup] = {}

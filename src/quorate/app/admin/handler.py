@@ -18,6 +18,8 @@ import msgspec
 
 from quorate.app.admin import requests
 from quorate.app.admin.arguments import parse_signal
+from quorate.app.admin.task_desk import TaskDesk
+from quorate.app.admin.task_requests import DeskRequest
 from quorate.app.core._core import Changes
 from quorate.app.core.records.failures import encode_error
 from quorate.app.core.records.messages import StoredMessage
@@ -41,8 +43,7 @@ from quorate.app.state.view import StateView
 from quorate.app.stats.traffic import Meter, Traffic
 from quorate.app.tasks.counting.figures import CountQueues, ReportActivity
 from quorate.app.tasks.counting.reporter import WorkerCounts
-from quorate.app.tasks.dispatch.messages import Nudge, Poll
-from quorate.app.tasks.dispatch.worker_queues import WorkerQueues
+from quorate.app.tasks.hints import Hints, ReadAgain
 from quorate.app.workflows.attempts.detached import Collect, DetachedAttempts, Forget, ListKept
 from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, Rejected, Unsupported
 
@@ -60,10 +61,11 @@ class RequestHandler:
 
     def __init__(
         self, host: Host, dispatcher: Dispatcher, monitor: HealthMonitor, indexes: IndexWriter,
-        detached: DetachedAttempts, eraser: RunEraser | None, queues: WorkerQueues | None,
+        detached: DetachedAttempts, eraser: RunEraser | None, hints: Hints | None, desk: TaskDesk,
         counts: WorkerCounts | None, clocks: ClockComparison,
     ) -> None:  # fmt: skip
-        self._queues = queues
+        self._hints = hints
+        self._desk = desk
         self._counts = counts
         self._clocks = clocks
         self._detached = detached
@@ -142,10 +144,10 @@ class RequestHandler:
                 if self._counts is None:
                     raise Moved("the workers that have tasks have changed; try again")
                 return await self._counts.serve(request)
-            case Poll() | Nudge():
-                if self._queues is None:
-                    raise Moved(f"the workers of the queue {request.queue} have changed; try again")
-                return await self._queues.serve(request)
+            case ReadAgain(keys):
+                return self._hints and self._hints.receive(keys)
+            case _ if isinstance(request, DeskRequest):
+                return await self._desk.serve(request)
             case Prepare():
                 return await self._indexes.prepare(request)
             case Reindex():

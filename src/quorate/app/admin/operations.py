@@ -10,7 +10,7 @@ from quorate.api import op
 from quorate.app.admin.connection import listed
 from quorate.app.common.names import list_names
 from quorate.app.placement.table import CORDONS, DRAINS, PLANS, Table, Worker
-from quorate.app.tasks.dispatch.roster import may_execute
+from quorate.app.tasks.roster import may_execute
 from quorate.errors import InvalidArgument, Rejected
 
 __all__ = ["cordon", "drain", "find_successors", "move"]

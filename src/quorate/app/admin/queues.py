@@ -21,8 +21,8 @@ from quorate.app.stores.binding import CLUSTER
 from quorate.app.tasks.counting.cache import QueueCounter
 from quorate.app.tasks.counting.figures import COUNTED, CountQueues, Overview, QueueStatus, Trend, with_pauses
 from quorate.app.tasks.counting.offline import count_without_workers
-from quorate.app.tasks.dispatch.roster import counters_of, pause_name
 from quorate.app.tasks.queue import check_queue_name, store_pause
+from quorate.app.tasks.roster import counters_of, pause_name
 from quorate.app.values.json import timestamp
 from quorate.errors import ConfigError, Indeterminate, InvalidArgument, Moved, QuorateError, Unreachable
 
@@ -83,7 +83,7 @@ async def read_queues(
 
 
 async def _describe_unreachable_workers(admin: Admin) -> str | None:
-    """Describe a pair of workers that cannot connect, if any. This affects all queues: any worker may own a task."""
+    """Describe a pair of workers that cannot connect, if any. This affects all queues: callers turn to any worker."""
     if len(admin.table.workers) > 1 and not admin.watcher.outdated_by:
         with contextlib.suppress(QuorateError):  # still show the workers' counts during an outage
             if pairs := find_unreachable(await read_problems(admin.client), admin.table.workers):

@@ -10,13 +10,14 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
+from quorate.app.admin.task_requests import DeskRead, DeskRequest
 from quorate.app.health.clocks import ReadClock
 from quorate.app.history.requests import EraseRuns
 from quorate.app.indexes.requests import IndexRequest, ParseQuery
 from quorate.app.model.search import SearchRequest
 from quorate.app.state.store import Address, Kind, Listed, Row
 from quorate.app.tasks.counting.figures import CountQueues, ReportActivity
-from quorate.app.tasks.dispatch.messages import QueueRequest
+from quorate.app.tasks.hints import ReadAgain
 from quorate.app.workflows.attempts.detached import Collect, Forget, ListKept
 
 __all__ = [
@@ -131,14 +132,14 @@ class Erase(msgspec.Struct, tag=True):
 Read: TypeAlias = Load | Scan | Keys | Entries
 Change: TypeAlias = Write | WriteIf | Settle | Erase | EraseRuns
 """Only the owner of the key answers these."""
-TaskRequest: TypeAlias = QueueRequest | CountQueues | ReportActivity
+TaskRequest: TypeAlias = DeskRequest | ReadAgain | CountQueues | ReportActivity
 HealthRequest: TypeAlias = Measure | Examine | ReadClock
 Request: TypeAlias = (
     Read | Change | ParseKey | ParseSignal | HealthRequest | IndexRequest | Collect | Forget | ListKept | TaskRequest
 )
 
 _reading_decoder: Final = msgspec.msgpack.Decoder(
-    Read | ParseKey | ParseSignal | HealthRequest | SearchRequest | ParseQuery | CountQueues
+    Read | ParseKey | ParseSignal | HealthRequest | SearchRequest | ParseQuery | CountQueues | DeskRead
 )
 
 

@@ -8,16 +8,21 @@ from typing import Final, Literal, TypeAlias, final, get_args
 
 import msgspec
 
-from quorate.app.admin.connection import Admin
 from quorate.app.admin.readers import Reader
+from quorate.app.admin.run_reader import AppRuns
 from quorate.app.core._core import slot_of
+from quorate.app.core.records.tasks import TASK
 from quorate.app.model.definition import Definition
 from quorate.app.model.resources import resource_names
 from quorate.app.state.scan import scan_keys
 from quorate.app.state.store import Address
+from quorate.app.tasks import view
+from quorate.app.tasks.new_rows import start_arguments
+from quorate.app.tasks.row import TaskRow
 from quorate.app.workflows.operations.checking import BATCH_RUNS, Checker, Verdict, offline_runtime, read_head
 from quorate.app.workflows.operations.ignored import find_ignored
 from quorate.app.workflows.replay.program import Program
+from quorate.errors import InvalidArgument, Unsupported
 
 __all__ = ["CheckReport", "RunCheck", "RunGroup"]
 
@@ -82,9 +87,15 @@ class RunCheck:
         self._ignored_value_groups: dict[tuple[str, str], RunGroup] = {}
         self._runs_ignoring_values = 0
 
-    async def run(self, admin: Admin, reader: Reader) -> CheckReport:
-        """Check the runs in the store of an app."""
-        for name, declaration in sorted(admin.table.declarations.items()):
+    async def run(self, runs: AppRuns) -> CheckReport:
+        """Check the runs in the stores of an app."""
+        reader = runs.store
+        for task in sorted(await runs.tasks.count()):
+            async for row in runs.tasks.read_open(task):
+                await self._check_task(row, reader)
+        for name, declaration in sorted(runs.admin.table.declarations.items()):
+            if declaration == TASK:
+                continue
             batches = _batches(reader, name, declaration.slots)
             if name in self._programs:
                 await self._check_workflow(self._programs[name], reader, batches)
@@ -99,6 +110,24 @@ class RunCheck:
 
         stuck = count("becomes_stuck", "stays_stuck", "undeclared")
         return CheckReport(self.open_runs, stuck, count("unchecked"), groups, self._runs_ignoring_values)
+
+    async def _check_task(self, row: TaskRow, reader: Reader) -> None:
+        self.open_runs += 1
+        address, program = Address(row.task, 0, row.id.encode()), self._programs.get(row.task)
+        if program is None or not program.queued:
+            reason = (
+                f"the code declares no task {row.task}: keep it until its runs have ended, or, if its function was "
+                f"renamed, declare it with name={row.task!r}"
+            )
+            self._add_to_group(address, "undeclared", "", reason)
+            return
+        if fault := _find_misfit(program, row):
+            outcome: Outcome = "stays_stuck" if row.state == "stuck" else "becomes_stuck"
+            self._add_to_group(address, outcome, program.first_line, fault)
+        elif row.state == "stuck":
+            self._add_to_group(address, "stuck_but_matches", row.line, row.reason)
+        reasons = await find_ignored(reader, address, view.journal_of(row), program, self._definitions)
+        self._report_ignored_values(address, reasons)
 
     async def _check_workflow(self, program: Program, reader: Reader, batches: AsyncIterator[list[Address]]) -> None:
         self.checker = Checker(program, offline_runtime(program.extensions), {})
@@ -145,6 +174,17 @@ async def _batches(reader: Reader, component: str, slots: int) -> AsyncIterator[
     async for keys in scan_keys(lambda start, limit: reader.keys(component, start, limit), b"", PAGE_KEYS):
         for start in range(0, len(keys), BATCH_RUNS):
             yield [Address(component, slot_of(key, slots), key) for key in keys[start : start + BATCH_RUNS]]
+
+
+def _find_misfit(program: Program, row: TaskRow) -> str:
+    """Return why a task cannot take the input of a row, or an empty string."""
+    try:
+        if row.signature is not None:
+            program.cls.__quorate__.methods["start"].receive_arguments(start_arguments(row.input), row.signature)
+        program.decode(row.input, program.input_type, "the input")
+    except (InvalidArgument, Unsupported) as error:
+        return str(error)
+    return ""
 
 
 def _classify(verdict: Verdict, workflow: type, resources: set[str]) -> tuple[Outcome, str, str] | None:

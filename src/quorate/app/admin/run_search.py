@@ -1,6 +1,6 @@
 """Lists, counts and selects the runs that match a filter.
 
-Indexes narrow a search by status, start time and stage, and by group if the workflow has a limit. The conditions are
+Indexes narrow a search by status, start time and stage, and by group for a workflow with a limit. The conditions are
 then checked run by run. A scan that skips runs rests after each page for as long as the page took, to spare the store.
 """
 
@@ -10,21 +10,20 @@ import asyncio
 import base64
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final, NamedTuple
 
 import msgspec
 
-from quorate.app.admin.run_reader import BY_GROUP, BY_STATUS, AppRuns, FoundRun, Span
+from quorate.app.admin.run_reader import BY_GROUP, BY_STATUS, AppRuns, Span
 from quorate.app.admin.run_rows import RunFilter, RunRow
+from quorate.app.admin.task_reader import range_of
 from quorate.app.common.batches import in_batches, read_each
 from quorate.app.model.search import IndexNotReady
 from quorate.app.placement.table import explain_undeclared
 from quorate.app.values.terms import encode_part
-from quorate.app.workflows.journal.backlog import RETRYING
-from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument
 
 __all__ = [
@@ -49,6 +48,8 @@ PAGE_BYTES: Final = 4 << 20
 SPANS_AT_ONCE: Final = 16
 REST_SECONDS_MAX: Final = 0.5
 EXAMPLES_MAX: Final = 100
+UNCOUNTED_TASKS_MAX: Final = 16
+"""A search among more tasks than this first counts their runs, to skip those that have none."""
 ROUNDING_SECONDS: Final = 1e-6
 """The precision of the times that lists show and filters compare. The index has exact times, so a scan begins this much
 earlier than the filter says."""
@@ -107,22 +108,30 @@ class Selection:
 
 def find_spans(reader: AppRuns, workflow: str, filter: RunFilter) -> list[Span]:
     """Return the parts of a workflow's indexes that have all matches, in the order of their positions."""
+    if reader.is_task(workflow):
+        return _find_task_spans(reader, workflow, filter)
     has_times = filter.since is not None or filter.before is not None
-    if filter.stage == "retrying" and reader.is_direct and not has_times:
-        return [Span(workflow, "", RETRYING, prefix_end(RETRYING))]
     has_group = filter.group and reader.has_index(workflow, BY_GROUP)
     index, group = (BY_GROUP, encode_part(filter.group)) if has_group else (BY_STATUS, b"")
     if len(filter.statuses) == len(STATUSES) and not has_times:
         return [Span(workflow, index, group, group + b"\xff")]
     # The filter applies to enqueue times, but the index is sorted by start times. A relay may start a run long after it
-    # was enqueued, so `before` cannot end the scan if the app has a relay.
+    # was enqueued, so `before` cannot end the scan if the app has an outbox.
     start = b"" if filter.since is None else encode_part(filter.since.timestamp() - ROUNDING_SECONDS)
     end = b"\xff" if filter.before is None or reader.relays else encode_part(filter.before.timestamp())
-    statuses = (
-        ("queued", "running") if filter.stage == "waiting" and reader.has_no_owners(workflow) else filter.statuses
-    )
-    prefixes = [group + encode_part(status) for status in statuses]
+    prefixes = [group + encode_part(status) for status in filter.statuses]
     return [Span(workflow, index, prefix + start, prefix + end) for prefix in prefixes]
+
+
+def _find_task_spans(reader: AppRuns, task: str, filter: RunFilter) -> list[Span]:
+    if filter.stage == "retrying":  # these are sorted by the time of their next attempt
+        return [Span(task, "", *range_of("retrying"))]
+    since = None if filter.since is None else filter.since.timestamp() - ROUNDING_SECONDS
+    before = None if filter.before is None else filter.before.timestamp()
+    lists = (filter.stage,) if filter.stage == "executing" else filter.statuses
+    if filter.stage == "waiting" and reader.is_unattended(task):
+        lists = "queued", "running"
+    return [Span(task, "", *range_of(among, since, before)) for among in lists]
 
 
 async def scan_span(
@@ -133,27 +142,16 @@ async def scan_span(
     while True:
         began = time.monotonic()
         runs, last = await reader.search(span, limit, reverse)
-        if last is not None and filter.stage == "executing" and span.index_name == BY_STATUS and reader.is_direct:
-            runs, last = await _find_executing(reader, span, reverse), None  # a million tasks may wait among them
         rows = await reader.make_rows(runs, filter)
         yield ScanStep(rows, len(runs), last)
         if last is None:
             return
         span = _after(span, last, reverse)
-        size = max((sum(map(len, (*run.head.value, *run.head.journal))) for run in runs), default=1)
+        size = max((run.size for run in runs), default=1)
         is_selective = len(rows) < len(runs)
         limit = min(PAGE_RUNS, PAGE_RUNS if is_selective else page_runs, 1 + PAGE_BYTES // size)
         if is_selective or filter.arguments:
             await asyncio.sleep(min(time.monotonic() - began, REST_SECONDS_MAX))
-
-
-async def _find_executing(reader: AppRuns, span: Span, reverse: bool) -> list[FoundRun]:
-    runs = [
-        run._replace(position=encode_part("running") + encode_part(run.record.started) + run.key)
-        for run in await reader.find_loaded(span.workflow)
-    ]
-    inside = [run for run in runs if span.start <= run.position < span.end]
-    return sorted(inside, key=lambda run: run.position, reverse=reverse)
 
 
 def _after(span: Span, position: bytes, reverse: bool) -> Span:
@@ -170,12 +168,21 @@ async def _scan(
     spans = [span for workflow in workflows for span in find_spans(reader, workflow, filter)]
     if after is not None:
         spans = _resume(spans, after, reverse)
+    spans = await _drop_empty_tasks(reader, spans, filter)
     for span_batch in in_batches(spans[::-1] if reverse else spans, SPANS_AT_ONCE):
         # Most spans of an app with many tasks are empty, so several are tried at once.
         has_runs = await asyncio.gather(*(_has_runs(reader, span, filter, len(spans)) for span in span_batch))
         for span in (span for span, is_used in zip(span_batch, has_runs, strict=True) if is_used):
             async for batch in scan_span(reader, span, filter, reverse=reverse, page_runs=page_runs):
                 yield span, batch
+
+
+async def _drop_empty_tasks(reader: AppRuns, spans: list[Span], filter: RunFilter) -> list[Span]:
+    """Return the spans without those of tasks that have no match, if one count is cheaper than a read of each."""
+    if len({span.workflow for span in spans if not span.index_name}) <= UNCOUNTED_TASKS_MAX:
+        return spans
+    counts = await reader.tasks.count(with_ended=not {"completed", "canceled"}.isdisjoint(filter.statuses))
+    return [span for span in spans if span.index_name or span.workflow in counts]
 
 
 async def _has_runs(reader: AppRuns, span: Span, filter: RunFilter, span_count: int) -> bool:
@@ -247,6 +254,8 @@ async def select_runs(
 
 async def count_by_status(reader: AppRuns, workflow: str, statuses: Sequence[str] = STATUSES) -> dict[str, int]:
     """Return the number of runs of a workflow for each status. This reads no run."""
+    if reader.is_task(workflow):
+        return _select(await reader.tasks.count(with_ended=True), workflow, statuses)
     counts = dict.fromkeys(statuses, 0)
     for status in counts:
         for span in find_spans(reader, workflow, RunFilter(status=status)):
@@ -254,10 +263,17 @@ async def count_by_status(reader: AppRuns, workflow: str, statuses: Sequence[str
     return counts
 
 
+def _select(tasks: Mapping[str, Mapping[str, int]], task: str, statuses: Sequence[str]) -> dict[str, int]:
+    return {status: tasks.get(task, {}).get(status, 0) for status in statuses}
+
+
 async def count_all_runs(reader: AppRuns, statuses: Sequence[str]) -> dict[str, dict[str, int] | str]:
     """Return the counts by status of each workflow, or why its runs cannot be counted yet."""
+    tasks = await reader.tasks.count(with_ended=not {"completed", "canceled"}.isdisjoint(statuses))
 
     async def count(workflow: str) -> dict[str, int] | str:
+        if reader.is_task(workflow):
+            return _select(tasks, workflow, statuses)
         try:
             return await count_by_status(reader, workflow, statuses)
         except IndexNotReady:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections import Counter, defaultdict
 from typing import Final
 
@@ -27,7 +26,6 @@ from quorate.app.stats.problems import find_unreachable, read_problems
 from quorate.app.stats.traffic import Tally, Traffic
 from quorate.app.stores.binding import CLUSTER
 from quorate.app.tasks.counting.figures import CountQueues, load_of
-from quorate.app.tasks.intake.lookups import count_enqueued
 from quorate.app.transport.stamps import StampUnavailable
 from quorate.app.values.json import timestamp
 from quorate.errors import QuorateError, RequestTimeout, Unsupported
@@ -115,7 +113,7 @@ async def read_health(admin: Admin, seconds: float, history: History | None = No
             "state": "down" if False in probes else "up" if True in probes else "unknown",
             "error": max((report.store_error for report in reports.values()), default="") or None,
         },
-        "backlog": await _describe_backlog(admin, verdict.backlog),
+        "backlog": None if verdict.backlog is None else _describe_backlog(verdict.backlog),
         "history": [
             {"workflow": workflow, "since": timestamp(piles.history_since)}
             for workflow, piles in sorted((verdict.backlog or {}).items())
@@ -147,18 +145,13 @@ async def _read_connection_problems(admin: Admin, answers: dict[str, Report | st
     return reasons + [Reason("unreachable", "", f"there is no tunnel: {obstacle}") for obstacle in obstacles]
 
 
-async def _describe_backlog(admin: Admin, backlog: dict[str, Backlog] | None) -> list[Document] | None:
-    """Return the rows of the backlog. While no worker runs, only the enqueued tasks are known."""
-    counts = {component: piles.counts_by_kind() for component, piles in (backlog or {}).items()}
-    if admin.table.has_incoming and not admin.table.workers:
-        counts = {task: {"incoming": pile} for task, pile in (await count_enqueued(admin.client, time.time())).items()}
-    rows = [
+def _describe_backlog(backlog: dict[str, Backlog]) -> list[Document]:
+    return [
         {"component": component, "kind": kind, **msgspec.structs.asdict(pile)}
-        for component, piles in counts.items()
-        for kind, pile in piles.items()
+        for component, piles in backlog.items()
+        for kind, pile in piles.counts_by_kind().items()
         if pile.count or pile.is_partial
     ]
-    return None if backlog is None and not rows else rows
 
 
 async def _read_queue_loads(admin: Admin, seconds: float, store: str) -> list[QueueLoad] | str:

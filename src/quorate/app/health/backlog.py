@@ -18,6 +18,7 @@ from quorate.app.common.batches import read_each
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.runs import is_for_next_owner
 from quorate.app.core.records.slots import Slot
+from quorate.app.core.records.tasks import TASK
 from quorate.app.health.status import Backlog, WorkCount
 from quorate.app.model.clock import Clock
 from quorate.app.placement.table import Table
@@ -55,6 +56,8 @@ class BacklogCounter:
         return await read_each(sorted(self._table.declarations), self._count_component)
 
     async def _count_component(self, component: str) -> Backlog:
+        if self._table.declarations.get(component) == TASK:  # it has nothing in the state's store
+            return Backlog(WorkCount(), WorkCount(), WorkCount())
         return Backlog(
             await self._count_rows(component, "message", _sent_at),
             await self._count_rows(component, "failed", _sent_at),

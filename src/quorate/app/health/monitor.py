@@ -131,11 +131,9 @@ class HealthMonitor:
         self.get_limit_loads: Callable[[], dict[str, LimitLoad]] = dict
         """Returns the load of each limit that this worker hosts."""
         self.extra_counters: Final[list[Callable[[dict[str, Backlog]], Awaitable[None]]]] = []
-        """Functions that add to a backlog: rows of outboxes or of ``enqueue``, runs of deleted tasks, or history."""
+        """Functions that add to a backlog: rows of outboxes, stuck tasks, runs of deleted tasks, or history."""
         self.read_queues: Callable[[], Awaitable[list[QueueLoad]]] | None = None
         """Returns the queues of the whole app. None if this worker has none."""
-        self.sample_activity: Callable[[], object] = lambda: None
-        """Notes the starts and ends of tasks, for the rates of their queues."""
         self.task_queues: Mapping[str, str] = {}
         """The queue of each of this worker's tasks."""
         self.child_obstacles: Mapping[str, str] = {}
@@ -166,7 +164,6 @@ class HealthMonitor:
         now = time.monotonic()
         for outcomes in self.host.environment.problems.outcomes.values():
             outcomes.mark(now)
-        self.sample_activity()
         self._probe.refresh(PROBE_SECONDS - TICK_SECONDS if self._is_store_up else TICK_SECONDS)
         # Each worker counts for its own metrics. Together they count for about a hundredth of the time.
         pause = min(max(100 * self._count_seconds * len(self.table.workers), COUNT_SECONDS), COUNT_SECONDS_MAX)
@@ -297,7 +294,8 @@ class HealthMonitor:
             backlog = await self._counter.count()
             for add_counts in self.extra_counters:
                 await add_counts(backlog)
-            stuck = await self._count_stuck_runs()
+            stuck = {name: piles.stuck for name, piles in backlog.items() if piles.stuck is not None}
+            stuck |= await self._count_stuck_runs()
             deadlocks = {} if self.find_deadlocks is None else await self.find_deadlocks()
             held_up = {} if self.find_held_up is None else await self.find_held_up(stuck)
             for component, piles in backlog.items():

@@ -304,8 +304,8 @@ def judge(
 def unowned_slots(table: Table, backlog: Mapping[str, Backlog] | None) -> dict[str, int]:
     """Return the number of slots that lack an owner, by component. A daemon has a slot only where it runs.
 
-    A workflow or task that was deleted from the code needs no owner. Until the backlog is known, any component with an
-    index is assumed to be such a workflow.
+    A task has no slots, and a workflow that was deleted from the code needs no owner. Until the backlog is known, any
+    component with an index is assumed to be such a workflow.
     """
 
     def is_deleted_workflow(component: str) -> bool:
@@ -318,7 +318,7 @@ def unowned_slots(table: Table, backlog: Mapping[str, Backlog] | None) -> dict[s
     return {
         component: max(declaration.slots - len(table.claims.get(component, ())), 0)
         for component, declaration in sorted(table.declarations.items())
-        if not (declaration.kind.startswith("daemon") or is_deleted_workflow(component))
+        if not (declaration.kind.startswith(("daemon", "task")) or is_deleted_workflow(component))
     }
 
 

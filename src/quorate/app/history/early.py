@@ -1,6 +1,6 @@
 """Implements ``min_retention``: while the nodes are nearly full, the oldest completed and canceled runs are erased.
 
-A single worker selects the runs, so that the oldest go first across all slots and tasks. A run's owner checks again
+A single worker selects the runs, so that the oldest go first across all slots and workflows. A run's owner checks again
 whether the run may be erased, so it does no harm if two workers briefly select at the same time.
 """
 
@@ -15,6 +15,7 @@ from typing import Final, final
 
 from quorate.aio import Client
 from quorate.app.calling.caller import Caller
+from quorate.app.calling.worker_requests import ask_worker
 from quorate.app.common.repeats import Repeats
 from quorate.app.history.figures import RUN_KEYS
 from quorate.app.history.oldest import OldestRuns
@@ -23,7 +24,6 @@ from quorate.app.model.clock import Clock
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.store import IndexStore
 from quorate.app.stores.reserve import StoreUsage, client_name, read_usage
-from quorate.app.tasks.dispatch.messenger import ask_worker
 from quorate.errors import Moved, QuorateError
 from quorate.store.views import Limit
 

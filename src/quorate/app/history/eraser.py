@@ -22,7 +22,7 @@ from quorate.app.transport.waiting import gather_all
 from quorate.app.workflows.journal.retention import Retention, may_have_rows, retentions_of
 from quorate.errors import InvalidArgument, Rejected
 
-__all__ = ["RunEraser"]
+__all__ = ["ERASABLE_WAIT_SECONDS", "RESUMED", "ROUNDING_SECONDS", "ROW_REMAINS", "UNDELIVERED", "RunEraser"]
 
 ROUNDING_SECONDS: Final = 2e-6
 """By how much the end time in a request may differ from the run's stored end time. An operator's request takes its
@@ -31,8 +31,9 @@ POLL_SECONDS: Final = 0.02
 ERASABLE_WAIT_SECONDS: Final = 10.0
 """How long the erasure of a single run waits for the deletion of its row and the delivery of its outcome."""
 
-_ROW_REMAINS: Final = "the row that has started it is not deleted yet, and would start it again: try again later"
-_UNDELIVERED: Final = "it is still delivering its outcome: try again later"
+RESUMED: Final = "it was resumed or started again since it was counted"
+ROW_REMAINS: Final = "the row that has started it is not deleted yet, and would start it again: try again later"
+UNDELIVERED: Final = "it is still delivering its outcome: try again later"
 
 
 @final
@@ -48,7 +49,7 @@ class RunEraser:
         """Erase runs, and return the reason for each one that is spared. A run that is gone counts as erased."""
         workflow, spared = owned.definition.name, dict[bytes, str]()
         if not owned.definition.is_workflow:
-            raise InvalidArgument(f"{workflow} is not a workflow or task, so it has no runs to erase")
+            raise InvalidArgument(f"{workflow} is not a workflow, so it has no runs to erase")
         if workflow not in self._finders:
             options = retentions_of(owned)
             self._finders[workflow] = ReminderFinder(
@@ -91,9 +92,9 @@ class RunEraser:
         await state.load()
         record = record_of(state.latest)
         if record.parents:
-            raise Rejected(f"{state.shown} was not erased, because {_UNDELIVERED}")
+            raise Rejected(f"{state.shown} was not erased, because {UNDELIVERED}")
         if record.row and not await self._retention.find_deleted_source_rows(state.address.component, [state]):
-            raise Rejected(f"{state.shown} was not erased, because {_ROW_REMAINS}")
+            raise Rejected(f"{state.shown} was not erased, because {ROW_REMAINS}")
 
     async def _erase(
         self, owned: OwnedSlot, state: KeyState, request: EraseRuns, gone_rows: Container[bytes],
@@ -130,11 +131,11 @@ class RunEraser:
         if not head.value:
             return False
         if record.ended is None or abs(record.ended - request.ends[state.address.key]) > ROUNDING_SECONDS:
-            raise Rejected("it was resumed or started again since it was counted")
+            raise Rejected(RESUMED)
         if record.parents or head.unsent:
-            raise Rejected(_UNDELIVERED)
+            raise Rejected(UNDELIVERED)
         if record.row and record.row not in gone_rows:
-            raise Rejected(_ROW_REMAINS)
+            raise Rejected(ROW_REMAINS)
         min_retention, now = retentions_of(owned).min_retention, self._host.storage.clock.now()
         if request.is_early and (
             min_retention is None or record.status not in ERASABLE_STATUSES or record.ended + min_retention > now

@@ -17,7 +17,7 @@ import msgspec
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.core.records.slots import BEHIND_SECONDS, Offer
+from quorate.app.core.records.slots import BEHIND_SECONDS, Offer, Retentions
 from quorate.app.placement.table import NOT_DEDICATED, Table, Worker
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.app.workflows.operations.control import is_of_workflow
@@ -32,12 +32,13 @@ _log = logging.getLogger("quorate.app")
 
 
 class ProgramEntry(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A workflow, or a task if it has a ``queue``. ``has_groups`` says whether it has the index ``by_group``."""
+    """A workflow, or a task if it has a ``queue``. The other fields are options of a task."""
 
     queue: str | None = None
     behind: float = BEHIND_SECONDS
     where: tuple[str, ...] = ()
-    has_groups: bool = False
+    limit: str = ""
+    retentions: Retentions | None = None
 
 
 class Programs(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -66,7 +67,7 @@ class Programs(msgspec.Struct, frozen=True, omit_defaults=True):
             versions[id(worker.offers)] = worker
         for worker in versions.values():
             for name, offer in worker.offers.items():
-                if is_of_workflow(offer):
+                if offer.task is not None or is_of_workflow(offer):
                     entries[name] = _entry_of(offer)
                 else:
                     entries.pop(name, None)
@@ -75,10 +76,10 @@ class Programs(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def _entry_of(offer: Offer) -> ProgramEntry:
-    where, has_groups = () if offer.where == NOT_DEDICATED else offer.where, "by_group" in offer.indexes
-    if offer.task is None:
-        return ProgramEntry(where=where, has_groups=has_groups)
-    return ProgramEntry(offer.task.queue, offer.task.behind, where, has_groups)
+    if (task := offer.task) is None:
+        return ProgramEntry()
+    where = () if offer.where == NOT_DEDICATED else offer.where
+    return ProgramEntry(task.queue, task.behind, where, task.limit, task.retentions)
 
 
 async def _read_stored(client: Client) -> tuple[Programs, int]:

@@ -12,6 +12,7 @@ from quorate.aio import Client
 from quorate.api import op
 from quorate.app.calling.caller import Caller
 from quorate.app.calling.outage_wait import begin_outage_wait
+from quorate.app.calling.worker_requests import ask_worker
 from quorate.app.common.durations import Duration, to_seconds
 from quorate.app.common.names import list_names
 from quorate.app.core.records.slots import BEHIND_SECONDS
@@ -22,10 +23,9 @@ from quorate.app.stores.binding import VARIABLE
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.app.tasks.counting.figures import CountQueues, Overview, QueueStatus, describe_queues, with_pauses
 from quorate.app.tasks.counting.offline import MeasureOutboxAt, count_without_workers
-from quorate.app.tasks.dispatch.messenger import ask_worker
-from quorate.app.tasks.dispatch.roster import counters_of, pause_name
 from quorate.app.tasks.programs import ProgramEntry, Programs
-from quorate.errors import ConfigError, InvalidArgument, NeverSupported
+from quorate.app.tasks.roster import counters_of, pause_name
+from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = [
     "DEFAULT_QUEUE", "TaskQueue", "check_queue_name", "parse_behind", "select_queues", "store_pause",
@@ -93,7 +93,7 @@ class TaskQueue:
         """Return how many tasks are in each stage. In a large app, the counts are some seconds old; see its ``age``.
 
         Without workers, this process counts in the store, and needs ``QUORATE_APP_STORE`` for a separate database.
-        Raises Unreachable if it cannot, and Unsupported as :meth:`pause` does.
+        Raises Unreachable if it cannot.
         """
         wait = begin_outage_wait()
         return await (self._count() if wait is None else wait.read(self._count))
@@ -126,14 +126,7 @@ class TaskQueue:
     async def _connect(self) -> AppConnection:
         if (context := current.get()) is not None and context.barrier is not None:
             await context.barrier()  # in a workflow's run(), this refuses the request
-        connection = self._connection()
-        table = connection.watcher.table
-        names = set(self._task_names.values())
-        if any(task in names and offer.task is None for task, offer in table.offers()):
-            raise NeverSupported(
-                f"the queue {self.name} needs a store with indexes: give it the methods of q.IndexStore"
-            )
-        return connection
+        return self._connection()
 
     def __repr__(self) -> str:
         return f"<TaskQueue {self.name}>"

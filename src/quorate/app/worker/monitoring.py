@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import functools
 import math
+from collections.abc import Callable
 from contextlib import closing
 
 from quorate.app.admin.handler import RequestHandler
+from quorate.app.admin.open_runs import add_task_runs, add_undeclared_workflows
+from quorate.app.admin.task_desk import TaskDesk
 from quorate.app.database.relay import Databases
 from quorate.app.delivery.orphans import OrphanFinder
 from quorate.app.health import checks, crowding, growth
@@ -14,7 +17,7 @@ from quorate.app.health.clocks import ClockComparison
 from quorate.app.health.metrics import MetricsFile
 from quorate.app.health.monitor import HealthMonitor
 from quorate.app.history.early import EarlyErasure
-from quorate.app.history.figures import add_history_sizes, add_history_starts
+from quorate.app.history.figures import add_history_sizes, add_history_starts, add_task_history
 from quorate.app.indexes.writer import IndexWriter
 from quorate.app.limits.client import LimitClients
 from quorate.app.placement.membership import Membership
@@ -22,9 +25,12 @@ from quorate.app.runtime.host import Host
 from quorate.app.schedules.held_up import find_held_up
 from quorate.app.state.store import IndexStore
 from quorate.app.stats.problems import PROBLEMS
+from quorate.app.stores.binding import Binding
 from quorate.app.stores.cluster import ClusterStore
-from quorate.app.tasks.counting.undeclared import add_undeclared_runs
-from quorate.app.tasks.intake.relay import RELAY, IncomingTasks
+from quorate.app.tasks.counting.reporter import WorkerCounts
+from quorate.app.tasks.editor import RowEditor
+from quorate.app.tasks.erasure import find_needed_rows
+from quorate.app.tasks.stores.opening import open_task_store
 from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.runs import WorkerRuns
 from quorate.app.worker.setup import WorkerSetup
@@ -33,32 +39,60 @@ from quorate.app.workflows.operations.stuck import count_stuck_runs
 __all__ = ["new_monitor", "open_request_handler", "publish_problems", "start_checks", "watch_history"]
 
 
-def new_monitor(
-    setup: WorkerSetup, host: Host, limits: LimitClients, *sources: Databases | IncomingTasks | None
-) -> HealthMonitor:
-    """Return the monitor of a worker. The rows that wait in ``sources`` count toward the app's backlog."""
+def new_monitor(setup: WorkerSetup, host: Host, limits: LimitClients, databases: Databases | None) -> HealthMonitor:
+    """Return the monitor of a worker. The rows in the outboxes of ``databases`` count toward the app's backlog."""
     table = setup.watcher.table
     monitor = HealthMonitor(host, setup.watcher, lambda: count_stuck_runs(table, setup.runtime))
     monitor.get_limit_loads = limits.loads
-    monitor.extra_counters.extend(source.add_rows_to_backlog for source in sources if source)
-    monitor.extra_counters.append(functools.partial(add_undeclared_runs, setup.client, table, host.storage.store))
+    if databases is not None:
+        monitor.extra_counters.append(databases.add_rows_to_backlog)
+    monitor.extra_counters.append(functools.partial(add_undeclared_workflows, setup.client, table, host.storage.store))
     if setup.app._schedules:
         monitor.find_held_up = functools.partial(find_held_up, setup.definitions)
     return monitor
 
 
-def open_request_handler(
-    setup: WorkerSetup, components: WorkerComponents, runs: WorkerRuns, monitor: HealthMonitor, indexes: IndexWriter
-) -> RequestHandler:
-    """Return the handler for the requests of operators and of other workers."""
+async def open_request_handler(
+    setup: WorkerSetup, components: WorkerComponents, binding: Binding, runs: WorkerRuns, monitor: HealthMonitor,
+    indexes: IndexWriter, limits: LimitClients, databases: Databases | None,
+) -> RequestHandler:  # fmt: skip
+    """Return the handler for the requests of operators and of other workers, and let the monitor report on tasks."""
+    counts, hints = None, None
+    if runs.tasks is None:  # rows may remain of tasks that were deleted from the code, or belong to another program
+        editor = RowEditor(await setup.stack.enter_async_context(open_task_store(setup.client, binding.catalog)))
+        setup.stack.push_async_callback(editor.close)
+        now = setup.runtime.clock.now
+    else:
+        editor, hints, now = runs.tasks.editor, runs.tasks.hints, runs.tasks.executor.now
+        counts = WorkerCounts(
+            setup.watcher.table, setup.caller, setup.get_name, setup.client, editor, now,
+            None if databases is None else databases.measure_outbox,
+        )  # fmt: skip
+        setup.stack.callback(counts.close)
+        monitor.read_queues, limits.count_waiting_tasks = counts.read_loads, counts.count_at_limit
+    desk = _open_desk(setup, components, monitor, editor, now)
     host, dispatcher = components.host, components.dispatcher
     clocks = ClockComparison(host.environment, setup.caller, setup.watcher, setup.get_name)
     setup.cancel_at_stop(components.tasks.repeat(clocks.update, wake=clocks.wake))
     handler = RequestHandler(
-        host, dispatcher, monitor, indexes, runs.detached, runs.eraser, runs.queues, runs.counts, clocks
+        host, dispatcher, monitor, indexes, runs.detached, runs.eraser, hints, desk, counts, clocks
     )
     setup.stack.callback(handler.close)
     return handler
+
+
+def _open_desk(
+    setup: WorkerSetup,
+    components: WorkerComponents,
+    monitor: HealthMonitor,
+    editor: RowEditor,
+    now: Callable[[], float],
+) -> TaskDesk:
+    table = setup.watcher.table
+    monitor.extra_counters.append(functools.partial(add_task_runs, table, editor.store, now))
+    monitor.extra_counters.append(lambda backlog: add_task_history(table, editor.store, monitor.growth, backlog))
+    find_needed = functools.partial(find_needed_rows, storage=components.host.storage, sources=components.row_sources)
+    return TaskDesk(setup.client, table, editor, now, find_needed)
 
 
 def publish_problems(components: WorkerComponents, membership: Membership) -> None:
@@ -76,7 +110,7 @@ def start_checks(
     setup.stack.callback(monitor.close)
     metrics_file = setup.stack.enter_context(closing(MetricsFile(setup.app.name)))
     probe = checks.ReachabilityProbe(setup.watcher, setup.peers, components.problems, membership.publish)
-    known = {"jobs", *setup.definitions, *[RELAY] * setup.has_tasks}
+    known = {"jobs", *setup.definitions}
     orphans = OrphanFinder(setup.client, setup.watcher, store, setup.definitions.values())
     if isinstance(store, ClusterStore) and setup.client.capabilities.service in crowding.SERVICES:
         counter = monitor.crowding = crowding.StoreSizeCheck(setup.app.name, setup.client, table)
@@ -104,7 +138,8 @@ def watch_history(setup: WorkerSetup, monitor: HealthMonitor) -> None:
     monitor.growth = growth.StoreGrowth(setup.client, store, erases_early=bool(min_retentions))
     monitor.extra_counters.append(functools.partial(add_history_sizes, table, store, monitor.growth))
     setup.cancel_at_stop(tasks.repeat(monitor.growth.sample, after=growth.SAMPLE_SECONDS))
-    if min_retentions:
+    task_names = {one.name for one in setup.programs if one.queued}
+    if min_retentions := {name: seconds for name, seconds in min_retentions.items() if name not in task_names}:
         clock = monitor.host.environment.runtime.clock
         erasure = EarlyErasure(setup.watcher, setup.caller, setup.get_name, clock, setup.client, store, min_retentions)
         setup.cancel_at_stop(tasks.repeat(erasure.update))

@@ -26,7 +26,6 @@ from quorate.app.state.store import Address
 from quorate.app.stores.binding import Binding
 from quorate.app.stores.reserve import client_name, read_usage
 from quorate.app.tasks.children.pool import Processes, TaskChildren
-from quorate.app.tasks.counting.reporter import WorkerCounts
 from quorate.app.tasks.engine import TaskEngine
 from quorate.app.tasks.intake.enqueuing import store_with_client
 from quorate.app.tasks.parents import ParentMail
@@ -77,11 +76,9 @@ class WorkerRuns:
         self.unfinished: UnfinishedAttempts | None = None
         self.eraser: RunEraser | None = None
         self.tasks: TaskEngine | None = None
-        self.queues = None
         self.mail: ParentMail | None = None
         self._has_rows_in_cluster = False
         self.deployment: DeploymentCheck | None = None
-        self.counts: WorkerCounts | None = None
 
     async def open(
         self, binding: Binding, listener: WorkerListener, limits: LimitClients, databases: Databases | None
@@ -133,8 +130,8 @@ class WorkerRuns:
         self.mail = self._components.serve_tasks(tasks)
         self._has_rows_in_cluster = binding.catalog is None
 
-    def report_to(self, monitor: HealthMonitor, databases: Databases | None) -> None:
-        """Add runs and queues to the worker's health report."""
+    def report_to(self, monitor: HealthMonitor) -> None:
+        """Add runs to the worker's health report."""
         setup, engine, table = self._setup, self.engine, self._setup.watcher.table
         monitor.child_obstacles = {} if self._processes is None else self._processes.obstacles
         monitor.task_queues = {one.name: one.task_step.queue.name for one in setup.programs if one.queued}

@@ -3,10 +3,9 @@
 ::
 
     figures.py      the figures, the requests for them, and their history
-    census.py       counts the tasks in the stores
+    census.py       counts the rows of tasks, and those of outboxes
     cache.py        keeps the last census, and decides when to take the next
-    activity.py     the starts, ends and attempts of the runs that one worker owns
+    activity.py     counts the runs that one worker has ended, for the rates
     reporter.py     a worker's part in a census
-    offline.py      a census without workers
-    undeclared.py   the open runs of tasks and workflows that were deleted from the code
+    offline.py      opens the stores and takes a census without workers
 """

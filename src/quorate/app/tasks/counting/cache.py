@@ -14,14 +14,7 @@ from typing import Final, final
 import msgspec
 
 from quorate.app.placement.table import Table
-from quorate.app.tasks.counting.figures import (
-    Census,
-    CountQueues,
-    Overview,
-    QueueHistory,
-    describe_queues,
-    longest_attempts,
-)
+from quorate.app.tasks.counting.figures import Census, CountQueues, Overview, QueueHistory, describe_queues
 
 __all__ = ["QueueCounter"]
 
@@ -112,7 +105,7 @@ class QueueCounter:
     def _forget_attempts(self) -> None:
         """Drop the ids of runs from a count that is too old to be used. The next count may never come."""
         assert self._census is not None, "a count has succeeded"
-        self._census = self._census._replace(activities={})
+        self._census = self._census._replace(attempts=())
 
     def _describe(self, request: CountQueues) -> Overview:
         census, age = self._census, time.monotonic() - self._began_at
@@ -120,8 +113,7 @@ class QueueCounter:
         queues = [one for one in describe_queues(census, self._table, age) if request.queue in (None, one.name)]
         if not request.wants_details:
             return Overview(census.at, age, [msgspec.structs.replace(one, tasks={}) for one in queues], census.gaps)
-        attempts = (attempt for activity in census.activities.values() for attempt in activity.attempts)
         return Overview(
             census.at, age, queues, census.gaps, {one.name: self._history.trend_of(one.name) for one in queues},
-            longest_attempts(attempt for attempt in attempts if request.queue in (None, attempt.queue)),
+            [attempt for attempt in census.attempts if request.queue in (None, attempt.queue)],
         )  # fmt: skip

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, final
 
 import msgspec
@@ -11,8 +11,9 @@ import msgspec
 from quorate.app.core.records.slots import BEHIND_SECONDS
 from quorate.app.health.status import QueueLoad, StageLoad, advise_restore
 from quorate.app.placement.table import Table, advise_worker, explain_undeclared
-from quorate.app.tasks.dispatch.roster import may_execute, pause_name
 from quorate.app.tasks.programs import Programs
+from quorate.app.tasks.roster import may_execute, pause_name
+from quorate.app.tasks.stores.interface import RECENT_SECONDS
 
 __all__ = [
     "COUNTED", "RATE_SECONDS", "SAMPLE_SECONDS", "Activity", "Census", "CountQueues", "Overview", "QueueHistory",
@@ -28,7 +29,7 @@ SAMPLES_MAX: Final = 120
 SAMPLE_SECONDS: Final = 1.0
 HISTORY_SECONDS: Final = 3600.0
 """The history has at most ``SAMPLES_MAX`` samples of this last period, which are at least ``SAMPLE_SECONDS`` apart."""
-RATE_SECONDS: Final = 60.0
+RATE_SECONDS: Final = RECENT_SECONDS
 """Rates are averages over this time."""
 
 
@@ -59,7 +60,7 @@ class QueueStatus(msgspec.Struct, frozen=True):
     paused_tasks: tuple[str, ...] = ()
     """The tasks that have a pause of their own."""
     incoming: int = 0
-    """The tasks that were enqueued, or sent through an outbox, and have no run yet."""
+    """The tasks that were sent through an outbox, and that no worker has taken from there yet."""
     failed: int = 0
     """The failed runs whose retention has not ended."""
     stuck: int = 0
@@ -90,17 +91,13 @@ class ReportActivity(msgspec.Struct, tag=True):
 
 
 class Activity(msgspec.Struct):
-    """What happens to the tasks that one worker owns."""
+    """The runs that one worker has ended, by task."""
 
     ended: dict[str, int]
-    """By queue: how many have ended since the worker's start."""
-    executing: dict[str, int]
-    """By task: how many attempts are running."""
-    attempts: list[RunningAttempt]
-    """See :func:`longest_attempts`."""
+    """How many have ended since the worker's start."""
     recent_starts: dict[str, int] = {}
     recent_ends: dict[str, int] = {}
-    """By queue: how many have got their run, and how many have ended, in the last ``RATE_SECONDS``."""
+    """How many of them were enqueued, and how many have ended, in the last ``RATE_SECONDS``."""
 
 
 class Census(NamedTuple):
@@ -113,8 +110,10 @@ class Census(NamedTuple):
     activities: Mapping[int, Activity]
     seconds_max: float = math.inf
     """A generous estimate of the work that the count has caused. In a busy worker, it takes much longer than that."""
-    is_incoming_recent: bool = False
-    """Whether all incoming tasks are known to have arrived in the last ``RATE_SECONDS``."""
+    recent: Mapping[str, int] | None = None
+    """By task, how many open runs have arrived in the last ``RATE_SECONDS``. None if that is not known."""
+    attempts: Sequence[RunningAttempt] = ()
+    """See :func:`longest_attempts`."""
 
 
 class Trend(msgspec.Struct, frozen=True):
@@ -250,17 +249,17 @@ class QueueHistory:
             return
         former, self._samples, self._added_at = self._samples, {}, census.at
         former_totals, self._totals, sessions = self._totals, {}, list(sessions)
-        may_look_back = census.is_incoming_recent and census.activities.keys() >= set(sessions)
+        recent = census.recent if census.activities.keys() >= set(sessions) else None
         for queue, tasks in census.programs.tasks_by_queue().items():
             total = _add_up(census.tasks.get(task, _NO_RUNS) for task in tasks)
             samples = [one for one in former.get(queue, ()) if 0 < census.at - one.at <= HISTORY_SECONDS]
-            ended = (samples[-1].ended if samples else 0) + self._count_new_ends(queue, census)
+            ended = (samples[-1].ended if samples else 0) + self._count_new_ends(tasks, census)
             depth = total["incoming"] + total["waiting"]
             samples.append(_Sample(census.at, depth, sum(total.values()) - total["failed"], ended))
             latest = _Totals(census.at, samples[-1].open + ended, ended)
             totals = [one for one in former_totals.get(queue, ()) if len(samples) > 1 and one.at < census.at]
-            if may_look_back and (not totals or totals[-1].at < census.at - RATE_SECONDS):
-                totals = [_look_back(latest, queue, total["incoming"], census.activities.values())]
+            if recent is not None and (not totals or totals[-1].at < census.at - RATE_SECONDS):
+                totals = [_look_back(latest, set(tasks), recent, census.activities.values())]
             while len(totals) > 1 and totals[1].at <= census.at - RATE_SECONDS:
                 del totals[0]
             self._totals[queue] = [*totals, latest]
@@ -270,9 +269,10 @@ class QueueHistory:
         known = self._ended | {session: activity.ended for session, activity in census.activities.items()}
         self._ended = {session: known[session] for session in sessions if session in known}
 
-    def _count_new_ends(self, queue: str, census: Census) -> int:
+    def _count_new_ends(self, tasks: Collection[str], census: Census) -> int:
+        names = set(tasks)
         return sum(
-            max(activity.ended.get(queue, 0) - self._ended.get(session, {}).get(queue, 0), 0)
+            max(_sum_of(activity.ended, names) - _sum_of(self._ended.get(session, {}), names), 0)
             for session, activity in census.activities.items()
         )
 
@@ -283,11 +283,17 @@ class QueueHistory:
         return Trend(depths, *_rates_of(self._totals.get(queue, [])), _seconds_until_empty(samples))
 
 
-def _look_back(latest: _Totals, queue: str, incoming: int, activities: Collection[Activity]) -> _Totals:
+def _sum_of(counts: Mapping[str, int], tasks: set[str]) -> int:
+    return sum(count for task, count in counts.items() if task in tasks)
+
+
+def _look_back(
+    latest: _Totals, tasks: set[str], recent: Mapping[str, int], activities: Collection[Activity]
+) -> _Totals:
     """Return the totals of ``RATE_SECONDS`` before a count."""
-    starts = sum(activity.recent_starts.get(queue, 0) for activity in activities)
-    ends = sum(activity.recent_ends.get(queue, 0) for activity in activities)
-    return _Totals(latest.at - RATE_SECONDS, latest.arrived - starts - incoming, latest.ended - ends)
+    starts = _sum_of(recent, tasks) + sum(_sum_of(activity.recent_starts, tasks) for activity in activities)
+    ends = sum(_sum_of(activity.recent_ends, tasks) for activity in activities)
+    return _Totals(latest.at - RATE_SECONDS, latest.arrived - starts, latest.ended - ends)
 
 
 def _rates_of(totals: list[_Totals]) -> tuple[float | None, float | None]:

@@ -1,11 +1,11 @@
-"""Reads an app's store while no worker runs. Nothing here writes."""
+"""Opens the stores of an app in a process that is not a worker, and counts its tasks there."""
 
 from __future__ import annotations
 
 import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
@@ -17,40 +17,45 @@ from quorate.app.stores.cluster import ClusterStore
 from quorate.app.tasks.counting.census import take_census
 from quorate.app.tasks.counting.figures import Census
 from quorate.app.tasks.programs import Programs, read_workflows_and_tasks
+from quorate.app.tasks.stores.interface import TaskStore
+from quorate.app.tasks.stores.opening import open_task_store
 from quorate.errors import Unreachable
 
 if TYPE_CHECKING:
     from quorate.app.stores.postgres.store import PostgresStore
 
-__all__ = ["BuiltInStore", "MeasureOutboxAt", "count_without_workers", "open_for_reading"]
+__all__ = ["NOT_CONVERTED", "MeasureOutboxAt", "count_without_workers", "open_for_reading"]
+
+NOT_CONVERTED: Final = "the tasks of an earlier release are left out until a worker has converted them"
 
 MeasureOutboxAt: TypeAlias = Callable[[str, str, str], Awaitable[Mapping[str, WorkCount]]]
 """The function of ``database/offline.py``, a folder that this one does not import."""
 
-type BuiltInStore = ClusterStore | PostgresStore
-
 
 @contextlib.asynccontextmanager
-async def open_for_reading(client: Client, app: str, url: str) -> AsyncIterator[BuiltInStore]:
-    """Open the store that an app has recorded. ``url`` is used only if that is a database.
+async def open_for_reading(
+    client: Client, app: str, url: str
+) -> AsyncIterator[tuple[ClusterStore | PostgresStore | None, TaskStore]]:
+    """Open the state and the tasks of an app. The state is None if it is in a store of the program's own.
 
-    ``client`` is in the app's namespace. Raises Unreachable if only a worker can read the store, and ConfigError for
-    another database.
+    ``client`` is in the app's namespace, and ``url`` is used only if the app has recorded a database. Raises
+    Unreachable if that URL is missing, and ConfigError for another database.
     """
     record = await StoreRecord.read(client)
     record.check_finished(app)
-    if record.identity == CLUSTER:
-        yield ClusterStore(client)
+    if record.identity == CLUSTER or record.is_custom:
+        async with open_task_store(client, None) as tasks:
+            yield None if record.is_custom else ClusterStore(client), tasks
         return
-    if record.is_custom:
-        raise Unreachable(f"only a worker of the app {app} can read {record.shown}: start one")
     async with record.open_database(client, app, url) as catalog:
         if catalog is None:
             raise Unreachable(
                 f"no worker of the app {app} answers, and its state is in {record.shown}: start one, or pass the URL "
                 f"of that database with --store or {VARIABLE}"
             )
-        yield catalog.open_store(await record.find_registration(catalog), record.cluster)
+        state = catalog.open_store(await record.find_registration(catalog), record.cluster)
+        async with open_task_store(client, catalog if record.is_converted else None) as tasks:
+            yield state, tasks
 
 
 async def count_without_workers(
@@ -71,5 +76,8 @@ async def count_without_workers(
             raise Unreachable("start a worker, or pass its URL to `quorate app queues` with --database")
         return await measure_outbox_at(location, app, database)
 
-    async with open_for_reading(client, app, url) as store:
-        return await take_census(client, table, programs, store, measure_outbox, time.time())
+    async with open_for_reading(client, app, url) as (_, tasks):
+        census = await take_census(table, programs, tasks, measure_outbox, time.time(), client.capabilities.service)
+    if table.declarations and not (await StoreRecord.read(client)).is_converted:
+        census.gaps.append(NOT_CONVERTED)
+    return census

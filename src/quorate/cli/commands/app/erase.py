@@ -35,18 +35,28 @@ def erase(component: str, key: bytes | None, yes: bool, store: str, as_json: boo
     """
     from quorate.app.admin.readers import open_reader
     from quorate.app.admin.requests import Erase
+    from quorate.app.admin.run_erasure import erase_task
+    from quorate.app.admin.run_reader import open_runs
     from quorate.app.admin.state import Inspector, find_address
+    from quorate.app.core.records.tasks import TASK
     from quorate.app.values.json import key_fields
 
     async def survey() -> tuple[Address, bool]:
         async with connect_admin(**target) as admin, open_reader(admin, store) as reader:
             address = await find_address(admin, component, key)
+            if admin.declaration(component) == TASK:
+                async with open_runs(admin, store) as runs:
+                    return address, await runs.tasks.find(component, address.key.decode()) is not None
             head = await Inspector(admin, reader).head(address)
             return address, bool(head.value or head.generations)
 
     async def run() -> None:
         async with connect_admin(**target) as admin:
-            await admin.change(Erase(address))
+            if admin.declaration(component) != TASK:
+                await admin.change(Erase(address))
+                return
+            async with open_runs(admin, store) as runs:
+                await erase_task(runs, component, address.key.decode())
 
     address, had_state = asyncio.run(survey())
     subject = f"{component} {readable(address.key)}".rstrip()

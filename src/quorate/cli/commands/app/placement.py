@@ -32,7 +32,6 @@ LISTED_COMPONENTS_MAX: Final = 5
 In a larger app, it lists only the components whose slots are moving or lack an owner.
 """
 BACKLOG_KINDS: Final = {
-    "incoming": "enqueued tasks",
     "waiting": "waiting messages",
     "set_aside": "set-aside messages",
     "overdue": "overdue reminders",

@@ -50,7 +50,7 @@ async def queues(
     No worker has to run. During a pause, running attempts go on, and new tasks are still accepted.
     """
     from quorate.app.admin.queues import check_names, pause_queue, read_queues, resume_queue
-    from quorate.app.tasks.dispatch.roster import pause_name
+    from quorate.app.tasks.roster import pause_name
 
     if pause and resume:
         raise InvalidArgument("--pause and --resume exclude each other; pass one of them")

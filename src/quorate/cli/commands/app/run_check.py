@@ -57,15 +57,15 @@ def check(program: str, replay_timeout: float, store: str, as_json: bool, **targ
 
     Exit codes: 1 if a run would be stuck, 3 if some could not be checked, and otherwise 0.
     """
-    from quorate.app.admin.readers import open_reader
     from quorate.app.admin.run_check import RunCheck
+    from quorate.app.admin.run_reader import open_runs
     from quorate.app.admin.runs import to_document
     from quorate.app.workflows.replay.program import programs_of
     from quorate.cli.commands.app.loading import load
 
     async def replay_all() -> CheckReport:
-        async with connect_admin(app.name, **target) as admin, open_reader(admin, store) as reader:
-            return await run_check.run(admin, reader)
+        async with connect_admin(app.name, **target) as admin, open_runs(admin, store) as runs:
+            return await run_check.run(runs)
 
     with contextlib.redirect_stdout(sys.stderr):  # the program may print
         app = load(program)
@@ -120,7 +120,7 @@ def _fail_if_replaying(run_check: RunCheck, thread: threading.Thread, seconds: f
     checker, stack = run_check.checker, copy_stack(thread.ident or 0)
     if checker is not None and stack and (id := checker.replaying) is not None:
         program = checker.program
-        line = "" if program.task else program.line_in(stack)  # a task's run() is not the user's code
+        line = program.line_in(stack)
         text = (
             f"the replay of {program.name} {id!r} has blocked for {seconds:g} s at "
             f"{line or program.first_line}, so the check has stopped. It would block a worker too: "

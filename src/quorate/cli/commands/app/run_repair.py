@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from quorate.cli import visible
-from quorate.cli.commands.app.admin import app_argument, connect_admin, store_option
+from quorate.cli.commands.app.admin import app_argument, store_option
 from quorate.cli.commands.app.erase import yes_option
 from quorate.cli.commands.app.run_selection import (
     change_selection,
@@ -50,7 +50,7 @@ LISTED_CHILDREN_MAX: Final = 100
 @click.argument("id", required=False)
 @single_option("--status", metavar="STATUS", help="Select queued, running or stuck runs; open selects all.")
 @filter_options
-@click.option("--no-wait", is_flag=True, help="Leave out the enqueued tasks that have no run yet.")
+@click.option("--no-wait", is_flag=True, help="Leave out the tasks that are still in an outbox.")
 @yes_option
 @store_option
 @client_options
@@ -59,7 +59,7 @@ def cancel(
 ) -> None:
     """Cancel a run, or all open runs that match a filter.
 
-    With a filter, the command first waits until the tasks that were enqueued earlier have become runs. It then counts
+    With a filter, the command first waits until the tasks that are in an outbox have become runs. It then counts
     the matches, and asks for confirmation. You can interrupt it, and repeat it for the rest.
 
     The command does not wait for compensations. A stuck run is canceled only once it is resumed.
@@ -91,7 +91,7 @@ def cancel(
         if not yes:
             confirm("A canceled run cannot be resumed. Cancel them?")
     outcomes = change_selection(
-        target, selection, "canceled", lambda admin, count: cancel_runs(admin, selection, on_outcome=count)
+        target, store, selection, "canceled", lambda reader, count: cancel_runs(reader, selection, on_outcome=count)
     )
     report_outcomes(filter, outcomes, "canceled", as_json)
 
@@ -159,19 +159,18 @@ def _resume_one(
     target: dict[str, Any], store: str, name: str, id: str, from_step: int | None, deadline: float | None, yes: bool
 ) -> str:
     """Return the workflow of the run."""
-    from quorate.app.admin.runs import check_may_change, control_runs, read_effects
+    from quorate.app.admin.runs import RunChanges, read_effects
 
     async def survey() -> tuple[str, list[Effects]]:
-        async with connect_runs(store, action="resume", **target) as reader:
-            admin, workflow = reader.admin, await reader.find_run(name, id)
+        async with connect_runs(store, action="resume", name=name, **target) as reader:
+            workflow = await reader.workflow_of(name, id)
             if from_step is not None:
-                _check_resumable(await control_runs(admin).report(workflow, id), from_step)
-            return workflow, [effects async for effects in read_effects(admin, workflow, [id], from_step)]
+                _check_resumable(await RunChanges(reader).report(workflow, id), from_step)
+            return workflow, [effects async for effects in read_effects(reader, workflow, [id], from_step)]
 
     async def run() -> None:
-        async with connect_admin(**target) as admin:
-            await check_may_change(admin, "resume")
-            await control_runs(admin).resume(workflow, id, from_step=from_step, deadline=deadline)
+        async with connect_runs(store, action="resume", name=name, **target) as reader:
+            await RunChanges(reader).resume(workflow, id, from_step=from_step, deadline=deadline)
 
     workflow, surveyed = asyncio.run(survey())
     rows = [[str(step.position or "open"), *_describe_step(step)] for effects in surveyed for step in effects.repeated]
@@ -222,8 +221,8 @@ def _resume_many(
             await report_omissions(reader, filter)
             for workflow, ids in selection.ids_by_workflow().items():
                 # The only step of a task is the one that has failed.
-                if from_step is not None or (filter.status == "failed" and not await reader.queue_of(workflow)):
-                    async for effects in read_effects(reader.admin, workflow, ids, from_step):
+                if from_step is not None or (filter.status == "failed" and not reader.is_task(workflow)):
+                    async for effects in read_effects(reader, workflow, ids, from_step):
                         add_effects(effects)
                         show(f"looking at the steps of {counted(len(selection), 'run')}")
             return selection
@@ -245,7 +244,7 @@ def _resume_many(
             confirm("Resume them?")
     resume_all = functools.partial(resume_runs, from_step=from_step, deadline=deadline)
     return change_selection(
-        target, selection, "resumed", lambda admin, count: resume_all(admin, selection, on_outcome=count)
+        target, store, selection, "resumed", lambda reader, count: resume_all(reader, selection, on_outcome=count)
     )
 
 

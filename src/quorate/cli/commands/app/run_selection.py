@@ -20,7 +20,6 @@ from quorate.cli.output.tables import aligned
 from quorate.errors import InvalidArgument
 
 if TYPE_CHECKING:  # the framework has optional dependencies
-    from quorate.app.admin.connection import Admin
     from quorate.app.admin.run_reader import AppRuns
     from quorate.app.admin.run_rows import RunFilter
     from quorate.app.admin.run_search import Selection
@@ -95,14 +94,14 @@ def make_filter(workflow: str | None, conditions: dict[str, Any], id: str | None
 
 
 @contextlib.asynccontextmanager
-async def connect_runs(store: str, *, action: str = "", **target: Any) -> AsyncIterator[AppRuns]:
-    """Connect to an app, and open its runs. With an ``action``, first check that a worker can take it."""
+async def connect_runs(store: str, *, action: str = "", name: str = "", **target: Any) -> AsyncIterator[AppRuns]:
+    """Connect to an app, and open its runs. With an ``action``, first check that it can be taken for ``name``."""
     from quorate.app.admin.run_reader import open_runs
     from quorate.app.admin.runs import check_may_change
 
     async with connect_admin(**target) as admin:
         if action:
-            await check_may_change(admin, action)
+            await check_may_change(admin, action, name)
         async with open_runs(admin, store) as reader:
             yield reader
 
@@ -149,8 +148,8 @@ def confirm(question: str) -> None:
 
 
 def change_selection(
-    target: dict[str, Any], selection: Selection, success: str,
-    change: Callable[[Admin, Callable[[Outcome], None]], Awaitable[list[Outcome]]],
+    target: dict[str, Any], store: str, selection: Selection, success: str,
+    change: Callable[[AppRuns, Callable[[Outcome], None]], Awaitable[list[Outcome]]],
 ) -> list[Outcome]:  # fmt: skip
     """Make a change to each run, and show progress. After Ctrl-C, say how far it came, and end the command."""
     changed = 0
@@ -161,8 +160,8 @@ def change_selection(
         show(f"{success} {changed:,} of {len(selection):,}", changed, len(selection))
 
     async def run() -> list[Outcome]:
-        async with connect_admin(**target) as admin:
-            return await change(admin, count)
+        async with connect_runs(store, **target) as reader:
+            return await change(reader, count)
 
     try:
         with show_progress() as show:

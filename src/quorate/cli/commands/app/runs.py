@@ -58,7 +58,7 @@ def runs() -> None:
     """Find, show and control the runs of workflows and tasks.
 
     WORKFLOW is the name of a workflow or a task, or the dotted path of a task of Django. Only the commands that change
-    a run need a running worker.
+    the run of a workflow need a running worker.
     """
 
 
@@ -319,25 +319,25 @@ async def signal(
 @workflow_argument
 @id_argument
 @yes_option
+@store_option
 @client_options
-def end(workflow: str, id: str, yes: bool, as_json: bool, **target: Any) -> None:
+def end(workflow: str, id: str, yes: bool, store: str, as_json: bool, **target: Any) -> None:
     """End a run without its compensations.
 
     The command asks for confirmation. None of the run's code runs again, and its status becomes canceled.
     """
-    from quorate.app.admin.runs import check_may_change, control_runs
+    from quorate.app.admin.runs import RunChanges
 
     async def survey() -> tuple[str, str]:
-        async with connect_runs("cluster", action="end", **target) as reader:
-            run = await control_runs(reader.admin).status(await reader.find_run(workflow, id), id)
+        async with connect_runs(store, action="end", name=workflow, **target) as reader:
+            run = await RunChanges(reader).status(await reader.workflow_of(workflow, id), id)
         if run.ended is not None:
             raise InvalidArgument(f"{workflow} {id!r} has ended as {run.status}, so nothing was changed")
         return run.workflow, run.status
 
     async def run() -> None:
-        async with connect_admin(**target) as admin:
-            await check_may_change(admin, "end")
-            await control_runs(admin).end(component, id)
+        async with connect_runs(store, action="end", name=component, **target) as reader:
+            await RunChanges(reader).end(component, id)
 
     component, status = asyncio.run(survey())
     click.echo(visible(f"{workflow} {id} is {status}. This ends it, and undoes none of its steps."), err=True)
