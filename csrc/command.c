@@ -84,6 +84,24 @@ static void take_compare(reader *input, const command *transaction, command_part
     }
 }
 
+static void take_route(reader *input, move_route *out) {
+    out->source = take_key(input);
+    out->target = take_key(input);
+    out->marker = take_bytes(input, take_u16(input), 0, KEY_BYTES_MAX, "a marker has at most 4096 bytes");
+}
+
+static void take_move(reader *input, command_part *out) {
+    out->limit = take_u32(input);
+    out->value = take_bytes(input, take_u32(input), 0, MOVE_STAMP_BYTES_MAX, "a stamp has at most 4096 bytes");
+    uint32_t count = take_u16(input);
+    if (input->wrong) return;
+    if (!out->limit || out->limit > MOVE_KEYS_MAX) input->wrong = "a move takes 1 to 256 keys";
+    else if (!count || count > MOVE_ROUTES_MAX) input->wrong = "a move has 1 to 256 routes";
+    out->routes.bytes = input->at;
+    for (move_route route; count && !input->wrong; count--) take_route(input, &route);
+    out->routes.length = (uint32_t)(input->at - out->routes.bytes);
+}
+
 static void take_part(reader *input, const command *transaction, command_part *out) {
     memset(out, 0, sizeof *out);
     out->operation = take_u8(input);
@@ -109,6 +127,12 @@ static void take_part(reader *input, const command *transaction, command_part *o
         break;
     case OPERATION_RANGE:
     case OPERATION_DELETE_RANGE: take_range(input, &out->key, &out->end, &out->limit); break;
+    case OPERATION_MOVE:
+        if (transaction->flags & COMMAND_NUMBERS) {
+            take_move(input, out);
+            break;
+        }
+        [[fallthrough]];
     default:
         if (!input->wrong) input->wrong = "a part of a transaction of an unknown kind";
     }
@@ -152,7 +176,7 @@ static void insert_in_order(const span *spans, uint16_t *order, uint32_t last) {
 }
 
 /* Decode one branch of a transaction and check that it writes no key twice. Every operation can then be judged by the
- * state before the transaction, which is applied completely or not at all.
+ * state before the transaction, which is applied completely or not at all. Moves are the exception, and come last.
  *
  * Replicas of all releases must give the same answer, which includes two details. An overlap is reported instead of an
  * error in a later operation. And an empty range counts as an overlap if it lies strictly inside another range. */
@@ -160,9 +184,12 @@ static void take_branch(reader *input, const command *transaction, uint32_t coun
     span spans[TRANSACTION_OPERATIONS_MAX];
     uint16_t order[TRANSACTION_OPERATIONS_MAX];
     uint32_t written = 0;
+    int has_moved = 0;
     for (uint32_t i = 0; i < count && !input->wrong; i++) {
         command_part part;
         take_part(input, transaction, &part);
+        if (part.operation == OPERATION_MOVE) has_moved = 1;
+        else if (has_moved && !input->wrong) input->wrong = "only a move can follow a move";
         if (input->wrong || !writes(&part)) continue;
         spans[written] = (span){part.key, part.end, part.operation == OPERATION_DELETE_RANGE};
         insert_in_order(spans, order, written++);
@@ -443,6 +470,14 @@ int command_bucket_next(const command *request, uint32_t *position, bucket_part 
     reader input = {request->body.bytes + *position, request->body.length - *position, NULL};
     take_bucket(&input, request, out);
     *position = request->body.length - (uint32_t)input.left;
+    return input.wrong == NULL;
+}
+
+int command_route_next(const command_part *move, uint32_t *position, move_route *out) {
+    if (*position >= move->routes.length) return 0;
+    reader input = {move->routes.bytes + *position, move->routes.length - *position, NULL};
+    take_route(&input, out);
+    *position = move->routes.length - (uint32_t)input.left;
     return input.wrong == NULL;
 }
 

@@ -39,7 +39,8 @@ enum { COMMAND_VERSION = 1, COMMAND_HEAD = 24, NONCE_BYTES = 16 };
  *    5: keys may have a time to live
  *    6: an increment may give a new key a time to live, and keep that of an existing key
  *    7: every increment keeps the time to live of its key, or gives it one; conditions may compare numbers, and
- *       by <= and >=; revisions may be ahead of the log's indexes; tokens may be taken from buckets
+ *       by <= and >=; revisions may be ahead of the log's indexes; tokens may be taken from buckets; a
+ *       transaction may move the first keys of prefixes
  *
  * A cluster moves up to STORE_VERSION_AUTOMATIC by itself, and further only when a command needs it. A new cluster
  * begins with STORE_VERSION_FOUNDING. Every release that may be a member supports STORE_VERSION_COMMON. */
@@ -61,6 +62,9 @@ enum { COHORT_BYTES = 16, EXPIRY_COHORTS_MAX = 1024 };
 enum { STAMP_BYTES = 32, TAKE_PARTS_MAX = 512, TAKE_COSTS_MAX = 256 };
 #define MILLIONTHS UINT64_C(1000000)
 #define TOKENS_MAX UINT64_C(1000000000000)
+
+/* The bounds of one move (store/moves.pxi). */
+enum { MOVE_KEYS_MAX = 256, MOVE_ROUTES_MAX = 256, MOVE_STAMP_BYTES_MAX = 4096 };
 
 /* Milliseconds since 1970 at the end of the year 9999, the last that Python's datetime can show. */
 #define COMMAND_TIME_MAX UINT64_C(253402300799999)
@@ -89,6 +93,7 @@ enum command_operation {
     /* Only inside a transaction. */
     OPERATION_GET = 32,   /* key */
     OPERATION_RANGE = 33, /* u32 limit, start, end */
+    OPERATION_MOVE = 34,  /* u32 limit, stamp as a value, u16 count, the routes; from version 7 on */
 };
 
 enum command_flags {
@@ -99,7 +104,7 @@ enum command_flags {
     COMMAND_RESERVE = 16, /* a transaction that may use the reserve of a full store; from store version 4 on */
     COMMAND_TTL = 32,     /* the written key has a time to live, or parts may have one; from store version 5 on */
     COMMAND_KEPT_TTL = 64, /* with COMMAND_TTL: that also holds for increments; from store version 6 on */
-    COMMAND_NUMBERS = 128, /* a transaction whose conditions may be those of store version 7 */
+    COMMAND_NUMBERS = 128, /* a transaction that may have the conditions and the moves of store version 7 */
     COMMAND_FLAGS = 255
 };
 
@@ -153,8 +158,14 @@ typedef struct command_part {
     uint32_t limit;
     uint64_t operand, ttl_ms;
     int64_t by;
-    view key, end, value;
+    view key, end, value; /* `value` is also the stamp of a move */
+    view routes;
 } command_part;
+
+/* The prefixes between which a move takes keys, and a key that it deletes if the source is empty, or an empty name. */
+typedef struct move_route {
+    view source, target, marker;
+} move_route;
 
 /* What a take does to one bucket: u64 holder, sequence, kept, spent, spent_ago_us, wanted, u32 hold_ms, u8 resets, a key
  * that may be empty, u16 count, and a u64 for each cost. store/buckets.pxi explains them. */
@@ -185,7 +196,7 @@ static inline uint8_t command_ttl_version(const uint8_t *bytes, size_t length) {
     return load_le16(bytes + 2) & COMMAND_KEPT_TTL ? STORE_VERSION_KEPT_TTL : STORE_VERSION_TTL;
 }
 
-/* Return whether an encoded command may have conditions that need STORE_VERSION_COUNTERS. */
+/* Return whether an encoded command may have conditions or moves that need STORE_VERSION_COUNTERS. */
 static inline int command_has_numbers(const uint8_t *bytes, size_t length) {
     return length >= COMMAND_HEAD && (load_le16(bytes + 2) & COMMAND_NUMBERS);
 }
@@ -196,6 +207,9 @@ static inline int command_is_take(const uint8_t *bytes, size_t length) {
 
 /* Decode the next part of a decoded take. `*position` starts at 0. Returns 1 if `out` was filled in, and 0 at the end. */
 int command_bucket_next(const command *request, uint32_t *position, bucket_part *out);
+
+/* Decode the next route of a decoded move, in the same way. */
+int command_route_next(const command_part *move, uint32_t *position, move_route *out);
 
 /* Decode the next comparison, or the next operation (thens, then elses), of a decoded transaction. `*position` starts
  * at 0 for either. Returns 1 if `out` was filled in, and 0 behind the last operation. Call command_compare_next at most

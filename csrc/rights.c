@@ -20,6 +20,18 @@ static int may_use_session(const rights_check *check, uint64_t session) {
     return check->owns(check->context, check->client, session);
 }
 
+/* Rights are given to prefixes, so the right to a prefix covers all of its keys. */
+static int of_move(rights_check *check, const command *request, const command_part *move) {
+    move_route route;
+    int right = RIGHT_GRANTED;
+    for (uint32_t position = 0; !right && command_route_next(move, &position, &route);) {
+        right = may_use(check, 1, route.source);
+        if (!right) right = may_use(check, 1, route.target);
+        if (!right && route.marker.length) right = may_use(check, 1, route.marker);
+    }
+    return right || request->session ? right : RIGHT_WRITER;
+}
+
 static int of_transaction(rights_check *check, const command *request) {
     command_part part;
     uint32_t position = 0;
@@ -35,6 +47,7 @@ static int of_transaction(rights_check *check, const command *request) {
         case OPERATION_RANGE: right = may_use_range(check, 0, part.key, part.end); break;
         case OPERATION_DELETE_RANGE: right = may_use_range(check, 1, part.key, part.end); break;
         case OPERATION_DELETE: right = may_use(check, 1, part.key); break;
+        case OPERATION_MOVE: right = of_move(check, request, &part); break;
         default:
             right = may_use(check, 1, part.key);
             if (!right && !request->session) right = RIGHT_WRITER;

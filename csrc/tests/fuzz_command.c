@@ -41,6 +41,15 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {
             inside(part.end, data, size);
             inside(part.value, data, size);
             if (part.ttl_ms && (!command_has_ttl(data, size) || part.owned || part.ttl_ms > KEY_TTL_MAX_MS)) abort();
+            move_route route;
+            uint32_t route_at = 0, routes = 0;
+            for (; command_route_next(&part, &route_at, &route); routes++) {
+                inside(route.source, data, size);
+                inside(route.target, data, size);
+                inside(route.marker, data, size);
+            }
+            if (route_at != part.routes.length || routes > MOVE_ROUTES_MAX) abort();
+            if (routes && (!command_has_numbers(data, size) || part.limit > MOVE_KEYS_MAX)) abort();
             parts++;
         }
         if (parts != (uint32_t)decoded.thens + decoded.elses || at != decoded.body.length) abort();

@@ -127,6 +127,17 @@ int main(void) {
         assert(verdict() == expected[i]);
     }
 
+    /* A move writes the source, the target and the marker of each route. */
+    static const char *const routes[][3] = {{"a/1", "a/2", "a/3"}, {"a/1", "a/2", ""},    {"s/", "a/2", ""},
+                                            {"a/1", "a", ""},      {"a/1", "a/2", "s/1"}, {"a/1", "a/2", ""}};
+    for (int i = 0; i < 6; i++) {
+        head(OPERATION_TRANSACTION, COMMAND_NUMBERS, i < 5 ? 7 : 0);
+        store_le16(bytes + used, 0), store_le16(bytes + used + 2, 1), store_le16(bytes + used + 4, 0), used += 6;
+        u8(OPERATION_MOVE), u8(0), u32(1), u32(0), u8(2), u8(0), name("a/4"), name("a/5"), name("");
+        name(routes[i][0]), name(routes[i][1]), name(routes[i][2]);
+        assert(verdict() == (i < 2 ? RIGHT_GRANTED : i < 5 ? RIGHT_WRITE : RIGHT_WRITER));
+    }
+
     used = 0, u8(1), u64(0), u8(QUERY_KEY), name("s/1");
     assert(rights_of_query(&check, bytes, used) == RIGHT_GRANTED);
     used = 0, u8(1), u64(0), u8(QUERY_KEY), name("b");

@@ -120,6 +120,7 @@ class Model:
         name, arguments = operation
         arguments = dict(arguments)
         self.index += 1
+        self.moves: list[tuple[Any, bool, int]] = []  # the results of this operation's moves
         session = arguments.get("session", 0)
         self.client = self.client_of(session)
         number = arguments.pop("number", None)
@@ -129,7 +130,8 @@ class Model:
         if (self.version < 5 and (with_ttl or name == "expire_keys")) or (self.version < 6 and "increment" in with_ttl):
             return Status.MALFORMED, ResultFlag(0), self.index, 0
         used = {word for compare in arguments.get("compares", []) for word in compare[1:3]}
-        if self.version < 7 and used & {"number", "digits", "<=", ">="}:
+        used |= {kind for kind, _ in writes}
+        if self.version < 7 and used & {"number", "digits", "<=", ">=", "move"}:
             return Status.MALFORMED, ResultFlag(0), self.index, 0
         if session and session not in self.sessions:
             return Status.SESSION_LOST, ResultFlag(0), self.index, 0
@@ -332,6 +334,7 @@ class Model:
             self.check_puts(puts)
         if succeeded:
             self.flags |= ResultFlag.SUCCEEDED
+        deletes_left = self.limits[Limit.DELETE_RANGE_KEYS]
         for name, fields in branch:
             owner = session if fields.get("owned") else 0
             if name == "put":
@@ -342,9 +345,45 @@ class Model:
                 self.remove(fields["key"])
             elif name == "delete_range":
                 flags = self.flags
-                self.do_delete_range(**fields)
+                deletes_left -= self.do_delete_range(**fields)
                 self.flags = flags
+            elif name == "move":
+                self.moves.append(self.move(fields["routes"], min(fields["limit"], deletes_left), fields["stamp"]))
+                deletes_left -= len(self.moves[-1][0])
         return len(branch)
+
+    def move(self, routes: list[tuple[bytes, bytes, bytes]], most: int, stamp: bytes) -> tuple[Any, bool, int]:
+        """Return the new keys with their old values, whether keys are left, and the limit that has stopped the move."""
+        candidates = [
+            (key.removeprefix(source), number, key, row, target)
+            for number, (source, target, _) in enumerate(routes)
+            for key, row in self.keys.items()
+            if key.startswith(source)
+        ]
+        moved, limit = [], 0
+        for rest, _, key, row, target in sorted(candidates)[:most]:
+            if self.keys.get(key) is not row:
+                continue
+            before = self.cost(key, row.value, row.ttl_ms, row.since) if row.client == self.client else 0
+            try:
+                if len(target + rest) > self.limits[Limit.KEY_BYTES]:
+                    raise Refused(Status.LIMIT, Limit.KEY_BYTES)
+                if len(stamp + row.value) > self.limits[Limit.VALUE_BYTES]:
+                    raise Refused(Status.LIMIT, Limit.VALUE_BYTES)
+                self.check_client(Limit.CLIENT_BYTES, self.cost(target + rest, stamp + row.value, 0, 0) - before)
+            except Refused as refused:
+                limit = refused.number
+                break
+            self.remove(key)
+            self.write(target + rest, stamp + row.value, 0)
+            moved.append((target + rest, row.value))
+        has_more = False
+        for source, _, marker in routes:
+            if any(key.startswith(source) for key in self.keys):
+                has_more = True
+            else:
+                self.remove(marker)
+        return moved, has_more, limit
 
     # ---- sessions -----------------------------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from effort import effort
 from quorate.store import Store, commands
+from quorate.store._store import decode_parts
 from quorate.store.views import RWLOCK_CAPACITY, Limit, PermitKind, Status
 from store.store_model import Model, Operation, encode
 
@@ -20,6 +21,8 @@ KEYS = st.sampled_from(
 VALUES = st.sampled_from(
     [b"", b"0", b"7", b"-12", b"x", b"9223372036854775807", b"-9223372036854775808", b"v" * 40, b"w" * 80]
 )
+PREFIXES = st.sampled_from([b"a", b"a/", b"a/longer/path/", b"n", b"b", b"c"])
+ROUTES = st.lists(st.tuples(PREFIXES, PREFIXES, st.just(b"") | KEYS), min_size=1, max_size=3)
 NAMES = st.sampled_from([b"lock", b"pool", b"rw", b"lock", b"pool", b"rw", b"lock2", b"chief"])
 INCREMENTS = st.sampled_from([1, -1, 100, 2**63 - 1, -(2**63)])
 SMALL_LIMITS = {
@@ -61,6 +64,8 @@ class StoreAgainstModel(RuleBasedStateMachine):
         expected = self.model.apply(operation)
         result = self.store.apply(len(self.log), 1, command)
         assert (result.status, result.flags, result.revision, result.number) == expected, operation
+        if self.model.moves:
+            assert [part for _, part in decode_parts(result.body)][-len(self.model.moves) :] == self.model.moves
         self.cohorts |= {row.cohort for row in self.model.keys.values() if row.ttl_ms}
         return result
 
@@ -197,6 +202,13 @@ class StoreAgainstModel(RuleBasedStateMachine):
             branches.append(parts)
         fields = {"compares": compares, "then": branches[0], "otherwise": branches[1]}
         self.apply(("transaction", {**fields, **envelope, **self.fence(data)}))
+
+    @rule(data=st.data(), keys=st.lists(KEYS, unique=True, max_size=2), value=VALUES)
+    def move(self, data: st.DataObject, keys: list[bytes], value: bytes) -> None:
+        moves = st.fixed_dictionaries({"routes": ROUTES, "limit": st.integers(1, 4), "stamp": VALUES})
+        then: list[Any] = [("put", {"key": key, "value": value}) for key in keys]
+        then += [("move", fields) for fields in data.draw(st.lists(moves, min_size=1, max_size=2))]
+        self.apply(("transaction", {"compares": [], "then": then, "otherwise": [], **self.envelope(data)}))
 
     @rule(
         nonce=st.integers(1, 8),

@@ -138,6 +138,8 @@ cdef extern from "command.h" nogil:
         STAMP_BYTES
         TAKE_PARTS_MAX
         TAKE_COSTS_MAX
+        MOVE_KEYS_MAX
+        MOVE_ROUTES_MAX
         COHORT_BYTES
         EXPIRY_COHORTS_MAX
         COMMAND_HEAD
@@ -162,6 +164,7 @@ cdef extern from "command.h" nogil:
         OPERATION_TAKE
         OPERATION_GET
         OPERATION_RANGE
+        OPERATION_MOVE
         OPERATION_REFUSED
         COMMAND_NUMBERED
         COMMAND_FENCED
@@ -246,6 +249,11 @@ cdef extern from "command.h" nogil:
         view key
         view end
         view value
+        view routes
+    ctypedef struct move_route:
+        view source
+        view target
+        view marker
     ctypedef struct bucket_part:
         uint64_t holder
         uint64_t sequence
@@ -262,6 +270,7 @@ cdef extern from "command.h" nogil:
     int command_compare_next(const command *transaction, uint32_t *at, command_part *out)
     int command_part_next(const command *transaction, uint32_t *at, command_part *out)
     int command_bucket_next(const command *request, uint32_t *at, bucket_part *out)
+    int command_route_next(const command_part *move, uint32_t *at, move_route *out)
     bint command_is_take(const uint8_t *bytes, size_t length)
     uint32_t command_parts(const uint8_t *bytes, size_t length)
     uint8_t command_ttl_version(const uint8_t *bytes, size_t length)

@@ -39,6 +39,7 @@ include "clients.pxi"    # how much of the store each client uses
 include "sessions.pxi"   # opening and ending; exactly-once requests
 include "expiring.pxi"   # the index of keys with a time to live
 include "keys.pxi"       # writing keys and values
+include "moves.pxi"      # taking the first keys of prefixes
 include "buckets.pxi"    # the token buckets of rate limiters
 include "permits.pxi"    # the queue of all locks, semaphores and elections
 include "founding.pxi"   # revisions begin above those of earlier clusters

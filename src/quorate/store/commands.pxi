@@ -375,6 +375,23 @@ def do_range(object start, object end=b"", uint32_t limit=0) -> bytes:
     return part_bytes(&out.to)
 
 
+def do_move(list routes not None, uint32_t limit, object stamp=b"") -> bytes:
+    """Return a move of the first ``limit`` keys for the end of a transaction. It needs store version 7.
+
+    A route is ``(source, target, marker)``. `moves.pxi` explains them.
+    """
+    cdef _Draft out = _Draft.__new__(_Draft)
+    part_begin(&out.to, OPERATION_MOVE, 0)
+    sink_u32(&out.to, limit)
+    value_of(&out.to, stamp)
+    sink_u16(&out.to, <uint16_t> min(len(routes), 0xFFFF))
+    for source, target, marker in routes:
+        name_of(&out.to, source)
+        name_of(&out.to, target)
+        name_of(&out.to, marker)
+    return part_bytes(&out.to)
+
+
 def transaction(
     list compares not None, list then not None, list otherwise=[],  # no-cython-lint: the default is only read
     *, uint64_t session=0, object number=None, uint64_t mark=0, object fence=None, bint reserve=False
@@ -397,6 +414,8 @@ def transaction(
     for position, part in enumerate((*compares, *then, *otherwise)):
         view_of(part, &bytes_)
         if position < len(compares) and bytes_.length > 1 and compare_needs_numbers(bytes_.bytes[0], bytes_.bytes[1]):
+            out.to.bytes[2] |= COMMAND_NUMBERS
+        if position >= len(compares) and bytes_.length and bytes_.bytes[0] == OPERATION_MOVE:
             out.to.bytes[2] |= COMMAND_NUMBERS
         if position >= len(compares) and bytes_.length > 1 and bytes_.bytes[1] == PART_TTL:
             out.to.bytes[2] |= COMMAND_TTL | (COMMAND_KEPT_TTL if bytes_.bytes[0] == OPERATION_INCREMENT else 0)

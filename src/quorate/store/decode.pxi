@@ -261,12 +261,24 @@ def decode_permit(bytes data not None, bytes name not None) -> tuple[int, Permit
     )
 
 
+cdef tuple decode_move(Cursor *cursor, size_t skip):
+    cdef bint has_more = u8(cursor)
+    cdef uint8_t limit = u8(cursor)
+    cdef uint32_t length
+    cdef list moved = []
+    for _ in range(u32(cursor)):
+        key = read_short_bytes(cursor, skip)
+        length = u32(cursor)
+        moved.append((key, PyBytes_FromStringAndSize(<const char *> read_bytes(cursor, length), length)))
+    return moved, has_more, limit
+
+
 def decode_parts(bytes data not None, size_t skip=0) -> list[tuple[int, object]]:
     """Return (operation, result) for each operation of a transaction.
 
     The result of a put is None, of a delete whether the key existed, of an increment the sum, of a delete of a range (number
     of keys, whether more follow), of a get the key or None (False: the key did not fit into the answer), and of a range (keys,
-    whether more follow).
+    whether more follow). That of a move is (each new key with its old value, whether more follow, the limit that stopped it or 0).
     """
     cdef Cursor cursor
     cdef uint8_t operation
@@ -290,6 +302,8 @@ def decode_parts(bytes data not None, size_t skip=0) -> list[tuple[int, object]]
         elif operation == OPERATION_RANGE:
             flag = u8(&cursor)
             part = (decode_rows(&cursor, False, skip), flag != 0)
+        elif operation == OPERATION_MOVE:
+            part = decode_move(&cursor, skip)
         else:
             raise InvalidArgument(f"invalid answer: unknown operation {operation} in a transaction")
         parts.append((operation, part))

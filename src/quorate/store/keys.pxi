@@ -1,7 +1,7 @@
 """Keys and values: put, delete, ranges, compare-and-set, increment, transactions.
 
 Every operation is checked before it changes anything, so it is executed as a whole or refused. A branch of a transaction writes
-no key twice (csrc/command.h), so all of its operations can be checked with the state before it.
+no key twice (csrc/command.h), so all of its operations can be checked with the state before it. For moves, see moves.pxi.
 
 The revisions and the owner of a key are fields of its row: `create_revision`, `mod_revision`, `version`, `session`.
 """
@@ -370,6 +370,8 @@ cdef int execute_operation(
         no_memory()
     if part.operation == OPERATION_RANGE:
         return execute_range(store, part)
+    if part.operation == OPERATION_MOVE:
+        return execute_move(store, cmd, part, deletes_left)
     if part.operation == OPERATION_DELETE_RANGE:
         removed = min(deletes_left[0], <uint64_t> part.limit) if part.limit else deletes_left[0]
         delete_rows(store, part.key, part.end, removed, &removed, &more)

@@ -100,7 +100,7 @@ cdef inline bint is_first_use(Loop *loop, const Request *request) noexcept nogil
 
 
 cdef int describe_obstacle(const Peer *peer, bint is_silent, string *why) except -1 nogil:
-    why.assign(b"cannot limit a rate, compare numbers, or keep or add a deadline in an increment, ")
+    why.assign(b"cannot limit a rate, compare numbers, move keys, or keep or add a deadline in an increment, ")
     why.append(b"before all members support it: member ")
     why.append(peer.name)
     if is_silent:
