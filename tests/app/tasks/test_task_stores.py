@@ -16,10 +16,11 @@ from quorate.app.core.records.runs import JournalEntry
 from quorate.app.tasks.row import Lane, TaskClaim, TaskRow
 from quorate.app.tasks.stores.interface import Change, Want
 from quorate.app.tasks.stores.keys import KeyTaskStore
+from quorate.app.tasks.stores.keys_moves import MoveSupport
 from quorate.errors import Moved
 
 NOW = 1_800_000_000.0
-DRIVERS = ["keys"]
+DRIVERS = ["keys", "keys_without_moves"]
 """Each has a fixture ``open_<driver>``, which returns a function that opens a store on the test's rows."""
 
 _numbers = itertools.count()
@@ -39,8 +40,17 @@ def open_keys(url):
     return open_store
 
 
+@pytest.fixture
+def open_keys_without_moves(open_keys, request, monkeypatch):
+    """As on nodes of which one has an earlier release."""
+    if request.config.option.over:
+        pytest.skip("only Quorate's nodes can move keys")
+    monkeypatch.setattr(MoveSupport, "check", lambda self: asyncio.sleep(0))
+    return open_keys
+
+
 @pytest.fixture(params=DRIVERS)
-def open_store(request):
+def open_store(request, address):
     return request.getfixturevalue(f"open_{request.param}")
 
 
@@ -334,6 +344,22 @@ async def test_oldest_due_leaves_out_executing_rows(open_store):
         for oldest_due in NOW, NOW + 1, NOW + 2, None:
             assert (await store.count(NOW + 9))["work"].oldest_due == oldest_due
             await claim_rows(store, 1)
+
+
+@in_event_loop
+async def test_operators_see_retries_by_due_and_recent_rows_but_no_remnants(open_store):
+    async with open_store() as store:
+        await store.insert([
+            new_row("b", state="retrying", enqueued=NOW - 70, due=NOW + 2), new_row("a", state="retrying", due=NOW + 3),
+            new_row("late", state="delayed", due=NOW + 9), new_row("stuck", state="stuck"), completed(new_row("done")),
+            completed(new_row("gone"), is_erased=True, erase_at=NOW),
+            *(new_row(f"r{age}", enqueued=NOW - age / 2) for age in range(200)),
+        ])  # fmt: skip
+        counts = (await store.count(NOW, with_ended=True))["work"]
+        assert (counts.recent, counts.by_state["completed"]) == (2 + 120, 1)
+        assert ids(await store.list_rows("work", "retrying", after=None, reverse=False, limit=9)) == ["b", "a"]
+        assert ids(await store.list_rows("work", "retrying", after=(NOW + 3, "a"), reverse=True, limit=9)) == ["b"]
+        assert ids((await store.find_due("erase_at", NOW, 9))[0]) == ["gone"]
 
 
 @in_event_loop

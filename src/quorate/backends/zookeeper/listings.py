@@ -1,10 +1,9 @@
-"""Caches the keys of an app's enqueued tasks, because ZooKeeper would send all of them for each page and each count.
+"""Caches the keys of an app's tasks, because ZooKeeper would send all of them for each page and each count.
 
-The keys are in one directory. While that directory is large, a session lists it
-once, and a persistent watch then reports each new and deleted node. The session does not rely on that watch, which ends
-with the connection. Each read asks for the directory's `cversion`, which counts its changes. If the watch has reported
-fewer, the session checks the rows that it has read lately, because a relay deletes those. If that does not explain the
-difference, it lists the directory again.
+While such a directory is large, a session lists it once, and a persistent watch then reports each new and deleted node.
+The session does not rely on that watch, which ends with the connection. Each read asks for the directory's `cversion`,
+which counts its changes. If the watch has reported fewer, the session checks the rows that it has read lately, because
+a claim deletes those. If that does not explain the difference, it lists the directory again.
 """
 
 from __future__ import annotations
@@ -30,6 +29,8 @@ from quorate.client.flow import Flow
 
 __all__ = ["DECODED_NAMES_MAX", "read_cached_keys"]
 
+CACHED_FOLDERS: Final = frozenset((b"task-waiting", b"task-lanes", b"task-times", b"task-index", b"incoming"))
+"""The last one has the enqueued tasks of earlier formats, which are converted page by page."""
 SMALL_LISTING_MAX: Final = 64
 """The number of nodes up to which a directory is listed for each read instead of being cached."""
 IDLE_SECONDS: Final = 150.0
@@ -50,7 +51,7 @@ def read_cached_keys(connection: SessionConnection, start: bytes, end: bytes, pa
     ``page_rows`` is the number of rows that the caller is going to read.
     """
     parts = base_of(start, end)
-    if parts[-4:-2] != [b".quorate", b"app"] or parts[-1] != b"incoming":
+    if parts[-4:-2] != [b".quorate", b"app"] or parts[-1] not in CACHED_FOLDERS:
         return None
     stat = yield connection.call("exists_async", directory_of(parts))
     cached = [watch for watch in list(connection.watchers) if isinstance(watch, CachedListing) and watch.parts == parts]

@@ -37,7 +37,9 @@ WINDOW: Final = 128
 """The maximum number of nodes that a range or watch reads at once. The renewals of the session wait behind them."""
 READ_NODES_MAX: Final = 32
 """The maximum number of nodes that one request reads."""
-BATCHED_PATHS: Final = re.compile(r"/\.quorate/(backend/generations|app/[^/]+/(live|incoming|reminders|search))/")
+BATCHED_PATHS: Final = re.compile(
+    r"/\.quorate/(backend/generations|app/[^/]+/(live|incoming|reminders|search|task-(waiting|claims|lanes|index|times)))/"
+)
 """Matches the nodes that are read in batches. They are small, except for incoming rows, which are paged by size.
 
 Other nodes may be large, and are read one by one. A server builds the answer to each batch in memory, so a few readers

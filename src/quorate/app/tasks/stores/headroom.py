@@ -35,9 +35,6 @@ RELAYED_SHARE: Final = 1 / 32
 RELAYED_ROOM_MIN: Final = {Limit.KEYS: 100_000, Limit.STORE_BYTES: 8 << 20, Limit.CLIENT_BYTES: 8 << 20}
 """Starts that were accepted earlier, as messages or rows, may use half of a limit's reserve. Otherwise a store that
 such rows have filled could never turn one of them into a run."""
-NEARLY_FULL: Final = 0.9
-"""The share of a size limit above which relayed starts may use the reserve. If the nodes refuse a start while the store
-is below this share of every size limit, the cause must be another kind of limit."""
 SAMPLE_SECONDS: Final = 0.5
 """How often a worker asks for the size of the store while it gets starts."""
 COUNT_PAUSE_FACTOR: Final = 20.0
@@ -71,11 +68,8 @@ class Headroom:
             self._sampling.cancel()
             await asyncio.wait([self._sampling])
 
-    async def check(self, *, is_relayed: bool) -> bool:
-        """Raise StoreFull if the store has no room for the outcomes of more tasks. Only a refusal may wait.
-
-        Returns whether the start may use the reserve.
-        """
+    async def check(self, *, is_relayed: bool) -> None:
+        """Raise StoreFull if the store has no room for the outcomes of more tasks. Only a refusal may wait."""
         if time.monotonic() >= self._sample_at and (self._sampling is None or self._sampling.done()):
             self._sampling = asyncio.create_task(self._sample(), context=contextvars.Context())
         limit = self._find_exceeded(is_relayed=is_relayed)
@@ -87,10 +81,6 @@ class Headroom:
                 f"the remaining room under the cluster limit {limit.name} is kept for the results of waiting tasks: "
                 f"let them end, raise it with `quorate limits`, or {HISTORY_ADVICE}"
             )
-        return is_relayed and self._is_nearly_full()
-
-    def _is_nearly_full(self) -> bool:
-        return any(used > most * NEARLY_FULL for used, most in self._usage.values())
 
     def _find_exceeded(self, *, is_relayed: bool) -> Limit | None:
         if not self._usage:

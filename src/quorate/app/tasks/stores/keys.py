@@ -6,8 +6,9 @@
 from __future__ import annotations
 
 import heapq
+import time
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple, cast, final
+from typing import TYPE_CHECKING, Final, Literal, cast, final
 
 from quorate.aio import Client
 from quorate.app.core._core import run_value_max
@@ -21,6 +22,7 @@ from quorate.app.tasks.stores.interface import (
     Claimed,
     Counts,
     Exchanged,
+    Fence,
     Mark,
     News,
     Stored,
@@ -30,6 +32,7 @@ from quorate.app.tasks.stores.interface import (
 )
 from quorate.app.tasks.stores.keys_claims import claim_by_reading
 from quorate.app.tasks.stores.keys_layout import (
+    DUE,
     LISTED,
     TIME_BYTES,
     claim_in,
@@ -40,7 +43,8 @@ from quorate.app.tasks.stores.keys_layout import (
     task_folder,
     task_of,
 )
-from quorate.app.tasks.stores.keys_reads import get_rows, list_keys, load_rows, read_mark
+from quorate.app.tasks.stores.keys_moves import MOVES_MAX, MoveSupport, is_movable, move_for, read_claimed
+from quorate.app.tasks.stores.keys_reads import get_rows, list_earliest, list_keys, load_rows, read_mark
 from quorate.app.tasks.stores.keys_surveys import count_keys, count_rows, survey_lanes
 from quorate.app.tasks.stores.keys_writes import (
     RowWrite,
@@ -70,13 +74,6 @@ WATCH_SECONDS: Final = 30.0
 """After this time without a change, a wait ends anyway. A store that was restored may never reach its mark."""
 
 
-class Fence(NamedTuple):
-    """The name and the revision of a key that refuses a former writer."""
-
-    name: str
-    number: int
-
-
 @final
 class KeyTaskStore:
     """A :class:`TaskStore` in the namespace of ``client``, which is the app's."""
@@ -86,6 +83,7 @@ class KeyTaskStore:
         self._run: Final = client._runner.run
         self._layout: Final = layout_of(client._core.prefix)
         self._headroom: Final = Headroom(lambda: read_usage(client), self._count_open, self._count_spare)
+        self._moves: Final = MoveSupport(client)
         self._watched_ranges: set[tuple[bytes, bytes]] = set()
 
     @property
@@ -99,7 +97,7 @@ class KeyTaskStore:
         self, rows: Sequence[TaskRow], *, may_use_reserve: bool = False, fence: Fence | None = None
     ) -> list[bool]:
         """See :class:`TaskStore`."""
-        may_use_reserve = await self._headroom.check(is_relayed=may_use_reserve)
+        await self._headroom.check(is_relayed=may_use_reserve)
         guard = fence and compare(self._layout.fences + fence.name.encode(), "mod_revision", "==", fence.number)
         try:
             return await self._run(insert_rows(self._core, rows, None, guard, may_use_reserve=may_use_reserve))
@@ -124,21 +122,31 @@ class KeyTaskStore:
         layout = self._layout
         writes = writes_for(layout, changes)
         notes = [do_put(layout.turns + task.encode(), turn) for task, turn in turns.items()] if turns else []
-        claimed = await self._run(self._exchange(writes, notes[:TURNS_MAX], wants, stamp_of(claim)))
+        if wants and time.monotonic() >= self._moves.check_at:
+            await self._moves.check()
+        claimed = await self._run(self._exchange(writes, notes[:TURNS_MAX], wants, claim))
         return Exchanged([write.new_home for write in writes], claimed)
 
     def _exchange(
-        self, writes: list[RowWrite], notes: list[bytes], wants: Sequence[Want], stamp: bytes
+        self, writes: list[RowWrite], notes: list[bytes], wants: Sequence[Want], claim: TaskClaim | None
     ) -> Flow[list[Claimed]]:
-        core, claimed = self._core, list[Claimed]()
-        *groups, last_group = list(group_writes(core.backend.capabilities, writes, len(notes))) or [[]]
+        core, claimed, stamp = self._core, list[Claimed](), stamp_of(claim)
+        may_move = self._moves.is_available and all(map(is_movable, wants))
+        moves = [move_for(self._layout, want, stamp) for want in wants] if may_move else []
+        last_operations = notes + moves[:MOVES_MAX]
+        *groups, last_group = list(group_writes(core.backend.capabilities, writes, len(last_operations))) or [[]]
         is_written = False
         try:
             for group in groups:
                 yield from commit_writes(core, group, [], None)
-            yield from commit_writes(core, last_group, notes, None)
+            result = yield from commit_writes(core, last_group, last_operations, None)
             is_written = True
-            for want in wants:
+            for first in range(0, len(moves), MOVES_MAX):
+                batch = moves[first : first + MOVES_MAX]
+                if first or result is None:
+                    result = yield from commit(core, [], batch)
+                yield from read_claimed(core, result, batch, claim, stamp, claimed)
+            for want in wants[len(moves) :]:
                 claimed.append((yield from claim_by_reading(core, want, stamp)))
         except QuorateError as error:
             if not any(write.revision for write in writes) and not any(rows for rows, _ in claimed):
@@ -194,7 +202,7 @@ class KeyTaskStore:
     async def find_due(self, index: TimeIndex, until: float, limit: int) -> tuple[list[Stored], float | None, Mark]:
         """See :class:`TaskStore`."""
         folder, mark = self._layout.times[index], await self._run(read_mark(self._core))
-        page = await self._run(list_keys(self._core, folder, prefix_end(folder), limit + 1))
+        page = await self._run(list_earliest(self._core, folder, limit + 1))
         keys, next_time = list[RowKey](), None
         for key in page.keys:
             if (seconds := decode_time(entry := key[len(folder) :])) > until or len(keys) == limit:
@@ -218,17 +226,21 @@ class KeyTaskStore:
         return await self._run(load_rows(core, homes))
 
     async def list_rows(
-        self, task: str, status: Status, *, after: tuple[float, str] | None, reverse: bool, limit: int
-    ) -> list[Stored]:
+        self, task: str, status: Status | Literal["retrying"], *, after: tuple[float, str] | None, reverse: bool,
+        limit: int,
+    ) -> list[Stored]:  # fmt: skip
         """See :class:`TaskStore`."""
         position = None if after is None else encode_time(after[0]) + after[1].encode()
         rows: list[Stored] = []
+        kinds = (DUE[status],) if status == "retrying" else LISTED[status]
+        folders = [self._layout.index + task_folder(task) + kind for kind in kinds]
         while wanted := limit - len(rows):
-            folders = [self._layout.index + task_folder(task) + kind for kind in LISTED[status]]
             pages = [await self._read_index(folder, position, reverse, wanted) for folder in folders]
             entries = list(dict.fromkeys(heapq.merge(*pages, reverse=reverse)))[:wanted]
             page = await self.get([(task, entry[TIME_BYTES:].decode()) for entry in entries])
-            rows += [stored for stored in page if stored is not None and stored.row.status == status]
+            rows += [
+                stored for stored in page if stored is not None and status in (stored.row.status, stored.row.state)
+            ]
             if len(entries) < wanted:
                 break
             position = entries[-1]
@@ -274,6 +286,7 @@ class KeyTaskStore:
     async def close(self) -> None:
         """See :class:`TaskStore`."""
         await self._headroom.close()
+        await self._moves.close()
         backend = self._core.backend
         if backend.capabilities.service != "quorate":  # the other clients keep an unused watch for minutes
             for start, end in self._watched_ranges:

@@ -13,7 +13,7 @@ from typing import Final
 from quorate.api.core import Core
 from quorate.app.tasks.stores.interface import Claimed, Stored, Want
 from quorate.app.tasks.stores.keys_layout import layout_of
-from quorate.app.tasks.stores.keys_reads import Entry, get_keys, list_keys, load_rows
+from quorate.app.tasks.stores.keys_reads import Entry, get_keys, list_earliest, list_keys, load_rows
 from quorate.app.tasks.stores.keys_writes import commit, has_succeeded
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
@@ -30,6 +30,8 @@ def claim_by_reading(core: Core, want: Want, stamp: bytes) -> Flow[Claimed]:
     """Claim as many of the wanted rows as fit into one transaction."""
     layout, service = layout_of(core.prefix), core.backend.capabilities
     count = min(want.count, service.transaction_operations // 2)
+    if count <= 0:
+        return Claimed([], True)
     for spread in SPREADS:
         keys, has_more = yield from _list_first(core, want, count * spread)
         if not keys:
@@ -63,8 +65,8 @@ def _list_first(core: Core, want: Want, limit: int) -> Flow[tuple[list[bytes], b
     lanes, has_more = [], False
     for task in want.tasks:
         folder = layout.waiting + layout.lane_folder(want.priority, want.group, task)
-        page = yield from list_keys(core, folder, prefix_end(folder), limit)
-        if not page.keys:
+        page = yield from list_earliest(core, folder, limit)
+        if not page.keys and not page.has_more:
             has_more |= not (yield from _remove_marker(core, layout.marker(want.priority, want.group, task), folder))
         lanes.append([(key[len(folder) :], key) for key in page.keys])
         has_more |= page.has_more

@@ -53,7 +53,7 @@ LISTED: Final[dict[Status, tuple[bytes, ...]]] = {
     "queued": (b"q/",), "running": (b"o/", PLAIN), "stuck": (b"s/",), "completed": (b"c/",), "failed": (b"f/",),
     "canceled": (b"x/",),
 }  # fmt: skip
-"""The kinds of index that are in the order of ``enqueued``. Each row is in one of them."""
+"""The kinds of index that are in the order of ``enqueued``. Each row is in one of them, unless it ``is_erased``."""
 DUE: Final[dict[State, bytes]] = {"delayed": b"d/", "retrying": b"y/", "waiting": b"w/", "executing": b"w/"}
 """The kinds of index that are in the order of ``due``, for the rows that are not ``PLAIN``."""
 
@@ -138,7 +138,9 @@ class KeyLayout:
         """Return all keys without a value that lead to a row, and which of them is for ``wake_at``."""
         task, id, state = task_folder(row.task), row.id.encode(), row.state
         index = self.index + task
-        if row.due == row.enqueued and state in ("waiting", "executing"):
+        if row.is_erased:
+            keys = []
+        elif row.due == row.enqueued and state in ("waiting", "executing"):
             keys = [index + PLAIN + encode_time(row.enqueued) + id]
         else:
             keys = [index + LISTED[row.status][0] + encode_time(row.enqueued) + id]

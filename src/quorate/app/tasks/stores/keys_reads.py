@@ -13,6 +13,7 @@ from quorate.app.tasks.row import RowKey
 from quorate.app.tasks.stores.interface import Stored
 from quorate.app.tasks.stores.keys_layout import PLACE_MARK, Home, decode_value, layout_of
 from quorate.client.flow import Flow
+from quorate.client.keys import prefix_end
 from quorate.client.native import NativeBackend
 from quorate.errors import LimitExceeded, Unsupported
 from quorate.store import KeyValue
@@ -20,7 +21,7 @@ from quorate.store import KeyValue
 if TYPE_CHECKING:
     from quorate.backends.backend import ServiceBackend
 
-__all__ = ["Entry", "KeyPage", "get_keys", "get_rows", "list_keys", "load_rows", "read_mark"]
+__all__ = ["Entry", "KeyPage", "get_keys", "get_rows", "list_earliest", "list_keys", "load_rows", "read_mark"]
 
 type Entry = tuple[bytes, bytes, int]
 """A complete key, its value and its ``mod_revision``."""
@@ -52,6 +53,23 @@ def list_keys(core: Core, start: bytes, end: bytes, limit: int) -> Flow[KeyPage]
         if not page.has_more or len(keys) == limit:
             return KeyPage(keys, page.has_more, revision)
         start = keys[-1] + b"\0"
+
+
+def list_earliest(core: Core, folder: bytes, limit: int) -> Flow[KeyPage]:
+    """Like :func:`list_keys`, for the first keys of a folder in which each name begins with a time.
+
+    Consul sends all names of a prefix, whatever the limit is. So there, this lists the times up to their slash, and
+    then the names of as few of them as seem necessary.
+    """
+    if core.backend.capabilities.service != "consul":
+        return (yield from list_keys(core, folder, prefix_end(folder), limit))
+    listing = yield from cast("ServiceBackend", core.backend).list_keys(folder, b"/", core.timeout)
+    keys, periods, count = list[bytes](), listing.keys, 0
+    while count < len(periods) and len(keys) < limit:
+        step = -((len(keys) - limit) * count // len(keys)) if keys else 1
+        first, count = count, min(count + step, len(periods))
+        keys += (yield from list_keys(core, periods[first], prefix_end(periods[count - 1]), 0)).keys
+    return KeyPage(keys[:limit], len(keys) > limit or count < len(periods), listing.revision)
 
 
 def read_mark(core: Core) -> Flow[int]:

@@ -9,7 +9,7 @@ from typing import Final
 
 from quorate.api.core import Core
 from quorate.app.tasks.row import Lane, State
-from quorate.app.tasks.stores.interface import Counts, Survey
+from quorate.app.tasks.stores.interface import RECENT_SECONDS, Counts, Survey
 from quorate.app.tasks.stores.keys_layout import (
     DUE,
     LISTED,
@@ -31,6 +31,7 @@ __all__ = ["count_keys", "count_rows", "survey_lanes"]
 PAGE_KEYS: Final = 128
 """A page of this many keys costs about as much as another request."""
 
+_OPEN: Final = LISTED["queued"] + LISTED["running"]
 _COUNTED: Final[dict[bytes, State]] = {
     DUE["delayed"]: "delayed", DUE["retrying"]: "retrying", LISTED["stuck"][0]: "stuck", LISTED["failed"][0]: "failed",
     LISTED["completed"][0]: "completed", LISTED["canceled"][0]: "canceled",
@@ -76,12 +77,18 @@ def count_rows(core: Core, now: float, with_ended: bool) -> Flow[dict[str, Count
         task, _, rest = key[len(layout.claims) :].split(b"/", 2)
         executing[task].add(rest[TIME_BYTES + NUMBER_BYTES :])
     counts, dues = defaultdict[bytes, Counter[State]](Counter), defaultdict[bytes, list[float]](list)
-    waiting_tasks = set()
+    waiting_tasks, recent = set(), Counter[bytes]()
     # The first row that is not executing is among the first keys of its kind.
     page_keys = PAGE_KEYS + max(map(len, executing.values()), default=0)
     for folder, entries, is_whole in (yield from _read_index_heads(core, page_keys)):
         task, _, kind = folder[len(layout.index) :].partition(b"/")
         state = _COUNTED.get(kind)
+        if kind in _OPEN:
+            start = prefix_end(encode_time(now - RECENT_SECONDS))
+            if is_whole:
+                recent[task] += sum(entry >= start for entry in entries)
+            else:
+                recent[task] += yield from core.backend.count(folder + start, prefix_end(folder), False, core.timeout)
         if kind in (PLAIN, DUE["waiting"]):
             waiting_tasks.add(task)
             dues[task] += [decode_time(entry) for entry in entries if entry[TIME_BYTES:] not in executing[task]][:1]
@@ -97,7 +104,10 @@ def count_rows(core: Core, now: float, with_ended: bool) -> Flow[dict[str, Count
     for task in waiting_tasks:
         counts[task]["waiting"] += yield from count_keys(core, b"%b%b/" % (layout.waiting, task))
         counts[task]["executing"] = len(executing[task])
-    return {task_of(task): Counts(dict(+states), min(dues[task], default=None)) for task, states in counts.items()}
+    return {
+        task_of(task): Counts(dict(+states), min(dues[task], default=None), recent[task])
+        for task, states in counts.items()
+    }
 
 
 def _read_index_heads(core: Core, limit: int) -> Flow[list[tuple[bytes, list[bytes], bool]]]:
