@@ -88,7 +88,7 @@ from quorate.app.core.records.head import EMPTY as EMPTY_HEAD
 from quorate.app.core.records.call_id import CallOrigin
 from quorate.app.core.records.messages import PAIR_BYTES, pair_name
 from quorate.app.core.records.rows import BUNDLE, SWEEP_ERASED, SWEEP_HEAD, TIMED
-from quorate.app.core.records.runs import BACKLOG, END, INPUT, JOURNAL, NEXT_OWNER, SCHEMA, TIMER, erasure_name
+from quorate.app.core.records.runs import END, INPUT, JOURNAL, NEXT_OWNER, SCHEMA, TIMER, erasure_name
 from quorate.app.core.records.wire import decode_messages, encode_message
 from quorate.app.common.variables import current, current_headers
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Moved, Overloaded, QuorateError, Rejected
@@ -100,7 +100,6 @@ cdef object RAW = msgspec.Raw
 cdef object FUTURE = asyncio.Future
 cdef object HEADERS = current_headers
 cdef str INPUT_NAME = INPUT, END_NAME = END
-cdef bytes BACKLOG_PREFIX = BACKLOG
 cdef Py_ssize_t PAIR_SIZE = PAIR_BYTES
 
 

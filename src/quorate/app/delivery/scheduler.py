@@ -11,11 +11,11 @@ import contextlib
 import itertools
 import logging
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final, Protocol, final
 
 from quorate.app.common.repeats import Repeats
-from quorate.app.core.records.runs import BACKLOG, ERASURE, is_for_next_owner
+from quorate.app.core.records.runs import ERASURE, is_for_next_owner
 from quorate.app.core.records.slots import SlotId
 from quorate.app.delivery.doubts import Doubts
 from quorate.app.delivery.work import EntryKind, ItemId, WorkItem, WorkKind
@@ -77,10 +77,6 @@ class Scheduler:
         self.items: Final[dict[ItemId, WorkItem]] = {}
         self.has_closed_slots = False
         """Whether a slot has closed since the dispatcher last reset this flag."""
-        self.on_backlog_row: Callable[[str, bytes, Entry], None] = lambda component, key, entry: None
-        """Called for each row of a waiting task that a commit has written or deleted, or may have written."""
-        self.on_new_slots: Callable[[list[OwnedSlot]], None] = lambda slots: None
-        """Called after the survey of new slots, which has usually fenced their former owners."""
         self._environment = environment
         self._clock = environment.runtime.clock
         self._dispatcher = dispatcher
@@ -141,8 +137,6 @@ class Scheduler:
         for entry in entries:
             kind = self.kinds.get(entry.kind)
             if kind is None:
-                if entry.kind == "index" and entry.name.startswith(BACKLOG):
-                    self.on_backlog_row(owned.slot_id[0], key, entry)
                 continue
             if entry.name[:1] == ERASURE and entry.kind == "reminder" and owned.definition.is_workflow:
                 if entry.due is not None:
@@ -244,7 +238,6 @@ class Scheduler:
                         self.read(owned, kind)
                 elif due < math.inf:
                     self._later_reads.add((owned, None), due - EARLY_SECONDS)
-            self.on_new_slots(slots)
             del self._new_slots[: len(slots)]
         self._dispatcher.wake()
 

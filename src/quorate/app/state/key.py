@@ -22,7 +22,6 @@ from quorate.app.common.transient import is_transient
 from quorate.app.core._core import BaseKeyState, Batch, Changes, TooLarge, Window, encode_head
 from quorate.app.core.records.head import EMPTY, Head, Result, decode_head
 from quorate.app.core.records.rows import BUNDLE
-from quorate.app.core.records.runs import BACKLOG
 from quorate.app.core.records.slots import SlotId
 from quorate.app.model.clock import Clock
 from quorate.app.state.base_store import BaseStore
@@ -378,12 +377,7 @@ class KeyState(BaseKeyState):
         self._in_doubt = isinstance(error, Indeterminate)
         # Have the entries with a due time read again. A failed commit may have stored one after all. Or an attempt has
         # seen one as deleted by a pending commit, and that deletion has now failed.
-        names = [
-            (kind, name)
-            for failed in (batch, *discarded)
-            for kind, name in failed.entries
-            if kind in TIMED or (kind == "index" and name.startswith(BACKLOG))
-        ]
+        names = [(kind, name) for failed in (batch, *discarded) for kind, name in failed.entries if kind in TIMED]
         if self._in_doubt:
             self.slot.doubts[self.address.key] = names
             self.slot.doubted(self.address.key)

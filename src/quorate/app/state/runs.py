@@ -35,9 +35,7 @@ class RunFields(msgspec.Struct, gc=False):
 
     incarnation: str = ""
     status: str = ""
-    stage: str | None = None
     started: float = 0.0
-    due: float = 0.0
     ended: float | None = None
     parents: int = 0
     is_waiting: bool = False

@@ -45,9 +45,7 @@ from quorate.app.tasks.intake.enqueuing import Enqueuer, Enqueuing, Recorder
 from quorate.app.tasks.queue import TaskQueue
 from quorate.app.tasks.variadic import VariadicParameters, is_variadic
 from quorate.app.values.codec import Codec
-from quorate.app.values.hidden import needs_concealing
 from quorate.app.values.names import define_arguments
-from quorate.app.values.notes import note_types
 from quorate.app.values.shapes import has_default
 from quorate.app.workflows.handle import WorkflowHandle, start_message, start_options
 from quorate.app.workflows.journal import old_rules
@@ -149,25 +147,13 @@ class Task[**P, R]:
     def _decode_input(self) -> Callable[[bytes], Any]:
         return self._codec.decoder_for(self._input_type).decode
 
-    @cached_property
-    def _has_open_result(self) -> bool:
-        """Whether decoding the result may turn a secret into plain data."""
-        return needs_concealing(self._types.result)
-
     def _create_workflow(
         self, name: str, codec: Codec, step_decorator: Callable[[Any], Any], has_connection: bool
     ) -> type[Workflow[Any, R]]:
         task, function, input_type = self, self.function, self._input_type
 
-        # A replay compares each step's arguments with the journal. This step takes none, and reads the input from
-        # `self`. So an old journal still matches after the function's signature has changed, as long as the stored
-        # input can be decoded.
+        # The step takes no arguments. It decodes `self.input`, so each attempt gets a fresh copy.
         async def run(self: Any, input: Any) -> Any:
-            # The input is kept encoded, so that each attempt decodes a fresh copy.
-            self.input = note_types(codec.encode(input), input, input_type)
-            if task._has_open_result:
-                context: Any = current.get()
-                return await context.replay.encoded_step(self.__quorate_queued__.policy)
             return await self.perform()
 
         def perform(self: Any, *connection: Any) -> Any:

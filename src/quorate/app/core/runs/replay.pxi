@@ -119,7 +119,7 @@ cdef class BaseReplay:
         if (known := self.lines.get(place)) is not None:
             return (<tuple>known)[0]
         line = self.line()
-        if self.program.task is not None or self.program.is_own(frame):
+        if self.program.is_own(frame):
             self.lines[place] = (line, code)  # holding the code object keeps its address from being reused
         return line
 

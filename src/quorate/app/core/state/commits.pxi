@@ -291,8 +291,6 @@ cdef class BaseKeyState:
                 self.note_message(entry)
             elif <str>entry.kind == "received":
                 self.note_receipt(entry)
-            elif not is_timed and <str>entry.kind == "index":
-                is_timed = (<bytes?>entry.name).startswith(BACKLOG_PREFIX)
         if is_timed:
             self.slot.written(self.address.key, entries.values(), True)
 

@@ -64,8 +64,8 @@ class ServiceParts(NamedTuple):
     mail: ParentMail
     explain_wait: Callable[[TaskRow], str]
     starts: dict[Program, int]
-    get_clock_offset: Callable[[], float]
-    """Returns the best guess at how far the clock of an unknown sender is ahead."""
+    now: Callable[[], float]
+    """Returns the time by which rows are dated."""
 
 
 class AnotherInput(InvalidArgument):
@@ -155,8 +155,8 @@ class TaskRuns(Component[str]):
                 since or pop_send_time(headers, program.name, incoming.call.key),
                 headers.pop(ROW_HEADER, ""),
             )
-        if since is not None:
-            options = replace(options, since=since - parts.get_clock_offset())
+        if since is not options.since:
+            options = replace(options, since=since)
         row = new_row(
             program, self.key, data, options, self._request.now, headers=headers or None,
             has_random_id=incoming.call.slot == RANDOM_ID_SLOT,
@@ -204,7 +204,7 @@ class TaskRuns(Component[str]):
         try:
             row = await self._parts.editor.update(self._row_key, waiters.enlist if seconds else lambda row: row)
             if row is not None and row.is_erased:
-                is_recent = self._incoming.runtime.clock.now() < (row.ended or 0.0) + RESULT_GRACE_SECONDS
+                is_recent = self._parts.now() < (row.ended or 0.0) + RESULT_GRACE_SECONDS
                 row = row if row.waiters and is_recent else None
             row = self._require(await waiters.wait(self._require(row), watch, until))
         finally:
@@ -327,7 +327,7 @@ class TaskRuns(Component[str]):
             return f"{self._shown} was canceled"
         try:
             if row.state in ("failed", "canceled"):
-                now = self._incoming.runtime.clock.now()
+                now = self._parts.now()
                 transitions.resume(row, None, None, now, self._retentions, is_by_parent=True)
         except InvalidArgument as refusal:
             return str(refusal)

@@ -100,7 +100,7 @@ class TaskService:
         if type(incoming) is RowStart:
             return DECLINED
         if incoming.is_transaction:
-            now, editor = self._runtime.clock.now(), self._parts.editor
+            now, editor = self._parts.now(), self._parts.editor
             run._request = Request(incoming, run._row_key, now, editor, self._insert)
             if incoming.kind == "message":
                 await _refusing(self._check_sender(incoming))

@@ -31,7 +31,7 @@ from quorate.app.core.records.runs import JournalEntry, RunRecord
 __all__ = [
     "ChildCancel", "TaskCancel", "accepts_lossy_values", "await_until_next_cancel", "cancel_awaits",
     "cancels_only_awaits", "detaches_children", "ends_without_clean_up", "has_catchable_cancel", "keeps_first_result",
-    "leaves_transactions", "map_with_gather", "may_hide_attempts",
+    "leaves_transactions", "map_with_gather",
 ]  # fmt: skip
 
 _WAITING_MODULES: Final = ("asyncio.locks", "asyncio.queues", "asyncio.tasks")
@@ -114,11 +114,6 @@ async def map_with_gather(
 
 def keeps_first_result(record: RunRecord) -> bool:
     """Return whether a repeated ``result()`` of another run returns the first outcome, without a call."""
-    return not record.format
-
-
-def may_hide_attempts(record: RunRecord) -> bool:
-    """Return whether a task may have had attempts although its record has no ``first_attempt``."""
     return not record.format
 
 

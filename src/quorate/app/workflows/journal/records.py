@@ -76,11 +76,8 @@ def to_datetime(seconds: float) -> datetime:
 
 
 def enqueue_time(record: RunRecord) -> float:
-    """Return the time from which the age of a run counts. It is never after ``started``, whatever the sender's clock.
-
-    A record may lack ``enqueued``. Then a task's due time is the best available estimate.
-    """
-    return min(record.enqueued or record.due or record.started, record.started)
+    """Return the time from which the age of a run counts. It is never after ``started``, on any clock."""
+    return min(record.enqueued or record.started, record.started)
 
 
 def compute_step_id(incarnation: str, key: str, generation: int) -> str:
@@ -192,7 +189,7 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     deadline: float | None = None
     since: float | None = None
     """For a start that was first written to an outbox and sent later: the time of that write, in seconds since 1970.
-    ``after`` and ``deadline`` count from this time, and so does the position of a task in its queue."""
+    ``after`` and ``deadline`` count from this time."""
     origin: CallOrigin | None = None
     """The step that makes this start."""
 

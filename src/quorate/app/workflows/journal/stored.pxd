@@ -7,7 +7,6 @@ from quorate.app.workflows.journal.commit cimport RunCommit
 @cython.final
 cdef class StoredRun(BaseStoredRun):
     cdef readonly object outputs, last_entry
-    cdef str _task_key
 
     cpdef submit(self, RunCommit commit)
     cpdef bint can_write(self, RunCommit commit)

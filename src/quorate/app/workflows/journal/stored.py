@@ -10,12 +10,11 @@ import msgspec
 
 from quorate.app.core._core import BaseStoredRun, Batch, Changes, new_message_id, pack_entry
 from quorate.app.core.records.messages import StoredMessage
-from quorate.app.core.records.runs import END, INPUT, JOURNAL, VERSION, JournalEntry, RunRecord
+from quorate.app.core.records.runs import END, JOURNAL, VERSION, JournalEntry, RunRecord
 from quorate.app.model.clock import Clock
 from quorate.app.state import short_journal
 from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
-from quorate.app.workflows.journal.backlog import rows_of
 from quorate.app.workflows.journal.commit import PARENTS, SIGNALS, ReadRows, RunCommit, WantedRows
 from quorate.app.workflows.journal.earlier import find_outcomes
 from quorate.app.workflows.journal.output_log import OutputLog
@@ -28,36 +27,19 @@ __all__ = ["StoredRun"]
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-def _is_named(item: msgspec.Raw, name: str) -> bool:
-    """Return whether an item of ``Head.journal`` has this name, which follows the one byte that opens its array."""
-    return bytes(item).startswith(_encode(name), 1)
-
-
-def _is_input(item: msgspec.Raw) -> bool:
-    return _is_named(item, INPUT)
-
-
-def _may_be_in_row(entry: JournalEntry | None) -> bool:
-    """Return whether a row may exist for a name under which the head has this entry. The row is then the newer one."""
-    return entry is None or (entry.kind == "step" and not entry.position)
-
-
 class StoredRun(BaseStoredRun):
     """The record of a run, its journal, its unread signals, and the parents that wait for its outcome."""
 
-    __slots__ = ("_task_key", "last_entry", "outputs")
+    __slots__ = ("last_entry", "outputs")
 
     if TYPE_CHECKING:
         state: StateView
         _clock: Clock
 
     def __init__(
-        self, state: StateView, retention: Callable[[RunRecord], float], task_key: str, has_outputs: bool,
-        clock: Clock,
-    ) -> None:  # fmt: skip
+        self, state: StateView, retention: Callable[[RunRecord], float], has_outputs: bool, clock: Clock
+    ) -> None:
         BaseStoredRun.__init__(self, state, retention, clock)
-        self._task_key = task_key
-        """The key of a task's only step, or empty for a workflow."""
         self.outputs: Final = OutputLog(state) if has_outputs else None
         self.last_entry: JournalEntry | None = None
         """The journal entry with the run's result or error, if this object has written it."""
@@ -95,8 +77,8 @@ class StoredRun(BaseStoredRun):
         """Return an entry of the journal."""
         await self.state.prepare_read()
         entry = short_journal.unpack(self.state.head().journal, self.record).get(name)
-        if _may_be_in_row(entry) and has_journal_rows(self.state.head(), self.record):
-            return await self.state.map(JOURNAL, JournalEntry).get(name) or entry
+        if entry is None and has_journal_rows(self.state.head(), self.record):
+            return await self.state.map(JOURNAL, JournalEntry).get(name)
         return entry
 
     async def outcome(self) -> JournalEntry:
@@ -161,27 +143,18 @@ class StoredRun(BaseStoredRun):
 
     def _build_changes(self, commit: RunCommit) -> Changes:
         changes = self.state.edit()
-        changes.advances_task |= self.record is not None and self.record.stage is not None
         if commit.clears_journal:
             self._clear_journal(changes)
         for map in commit.cleared:
             self._clear_map(changes, map)
         if commit.record is not None:
-            if commit.record.ticket or (self.record is not None and self.record.ticket):
-                self._update_backlog(changes, rows_of(self.record), rows_of(commit.record))
             self.add_record(changes, commit.record)
         for name, replacement in commit.replaced:
             self._replace_entry(changes, name, replacement)
         for name, entry, has_scalars in commit.entries:
-            if name == self._task_key:
-                self._add_task_step(changes, entry, has_scalars)
-            else:
-                self.add(changes, name, entry, has_scalars)
+            self.add(changes, name, entry, has_scalars)
             if name == END:
                 self.last_entry = entry
-        if self._task_key and len(items := changes.fields.get("journal", ())) > 1:
-            # The input stays last, because PostgreSQL does not log the end of a row again if that is unchanged.
-            changes.fields["journal"] = tuple(sorted(items, key=_is_input))
         for map, name, row in commit.rows:
             self.add_row(changes, map, name, None if row is None else _encode(row))
         for reminder, due in commit.reminders:
@@ -192,35 +165,6 @@ class StoredRun(BaseStoredRun):
             )
             self.state.add_message(changes, message)
         return changes
-
-    def _add_task_step(self, changes: Changes, entry: JournalEntry, has_scalars: bool) -> None:
-        """Replace the entry of a task's step. It is in the head even while it has no outcome.
-
-        So a token or a retry leaves no row. But while another call's transaction is open, the head must not change.
-        The entry then gets a row, which overrides the one in the head.
-        """
-        key, name = self.state.key, self._task_key
-        if key.transaction is None or key.transaction is changes:
-            items = changes.fields.get("journal", key.latest.journal)
-            others = tuple([item for item in items if not _is_named(item, name)])
-            if not entry.position and self._may_keep_open_entry(changes):
-                with_entry = (pack_entry(name, entry, self.record), *others)
-                if sum(map(len, with_entry)) <= self.head_bytes_max:
-                    changes.fields["journal"] = with_entry
-                    return
-            if len(others) < len(items):
-                changes.fields["journal"] = others
-        self.add(changes, name, entry, has_scalars)
-
-    def _may_keep_open_entry(self, changes: Changes) -> bool:
-        key = self.state.key
-        has_rows = has_journal_rows(key.latest, self.record) or JOURNAL in changes.generations
-        return not has_rows
-
-    def _update_backlog(self, changes: Changes, old: tuple[bytes, ...], new: tuple[bytes, ...]) -> None:
-        for name in (*old, *new):
-            if (name in old) != (name in new):
-                changes.add(Entry("index", name, b"" if name in new else None))
 
     def _clear_journal(self, changes: Changes) -> None:
         head = self.state.key.latest
@@ -246,7 +190,7 @@ class StoredRun(BaseStoredRun):
         if (replaced := entries.pop(name, None)) is not None:
             changes.fields["journal"] = tuple(pack_entry(*item, self.record) for item in entries.items())
             self._last_line = ""
-        if entry is None and _may_be_in_row(replaced):
+        if entry is None and replaced is None:
             self.add_row(changes, JOURNAL, name, None)
         if entry is not None:
             self.add(changes, name, entry)

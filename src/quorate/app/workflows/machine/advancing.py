@@ -9,15 +9,12 @@ from quorate.app.core.records.runs import JournalEntry
 from quorate.app.workflows.journal.kept import reuse
 from quorate.app.workflows.machine import repairing
 from quorate.app.workflows.machine.commits import (
-    find_foreign_step,
-    find_unadmitted_step,
     is_cancel_due,
     must_leave_limit,
     set_position,
     store_results,
 )
 from quorate.app.workflows.machine.decision import (
-    AbandonAttempt,
     DeliverReminder,
     Detach,
     StartAttempt,
@@ -125,9 +122,6 @@ def _run(run: RunState) -> None:
     assert replay is not None, "the run is loaded"
     if replay.emitted and replay.fault is None:
         _store_items(run, replay)
-    elif replay.fault is not None and steps.running and find_foreign_step(run, replay) is not None:
-        if run.record.cancel:
-            run.actions.append(AbandonAttempt(run.program.task_key))
     elif replay.fault is not None or replay.has_new_patches():
         run.wait_for(ASK_FOR_TURN)
     elif (
@@ -139,9 +133,6 @@ def _run(run: RunState) -> None:
     else:
         if replay.changed or steps.paused:
             steps.find_due(replay, run.now, run.actions)
-        if run.is_task and steps.due and find_unadmitted_step(run) is not None:
-            run.wait_for(ASK_FOR_TURN)
-            return
         if steps.due and not run.surroundings.is_stopping:
             _start_attempts(run, replay)
         _store_or_wait(run, replay)
@@ -158,7 +149,7 @@ def _start_attempts(run: RunState, replay: Replay) -> None:
         open_step.state = "running"
         run.actions.append(StartAttempt(step, replay, open_step.entry, open_step.is_inherited))
     steps.running += len(steps.due)
-    steps.due, run.has_permit = [], False
+    steps.due = []
 
 
 def _reuse_outcome(run: RunState, open_step: OpenStep, step: Step) -> None:
@@ -201,8 +192,8 @@ def _may_deliver_early(run: RunState, open_step: OpenStep) -> bool:
     If ``run()`` then crashes the worker, the outcome is lost, and the next owner repeats the step with ``is_inherited``
     set. With that flag, the outcome is stored first. Otherwise every new owner would repeat the step and crash again.
     """
-    is_handed_over = open_step.runner is not None and not run.is_task
-    may_emit = run.program.outputs and not run.is_task  # only the step of a task emits items
+    is_handed_over = open_step.runner is not None
+    may_emit = run.program.outputs
     return not (open_step.is_inherited or is_handed_over or may_emit or run.surroundings.replays_always)
 
 

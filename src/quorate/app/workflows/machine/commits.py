@@ -16,9 +16,8 @@ import msgspec
 
 from quorate.app.core._core import Ending
 from quorate.app.core.records.format import FORMAT
-from quorate.app.core.records.runs import END, INPUT, AttemptToken, Error, FirstAttempt, JournalEntry, Stage
+from quorate.app.core.records.runs import END, INPUT, Error, JournalEntry
 from quorate.app.limits.records import PREFIX, join_run_name
-from quorate.app.workflows.journal import old_rules
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, ReadRows, RunCommit
 from quorate.app.workflows.journal.earlier import keep_earlier_outcomes
 from quorate.app.workflows.journal.records import STEPS_MAX, Parent, identity_of
@@ -30,22 +29,15 @@ from quorate.app.workflows.machine.waits import entry_of_wait
 from quorate.app.workflows.replay.replay import Fault, Replay
 
 __all__ = [
-    "adopt_task_outcome",
     "become_stuck",
-    "begin_to_wait",
     "commit_turn",
     "drop_steps",
     "end",
     "enqueue",
-    "enter_backlog",
-    "find_foreign_step",
-    "find_unadmitted_step",
     "is_cancel_due",
-    "leave_backlog",
     "leave_limit",
     "must_leave_limit",
     "must_queue",
-    "note_first_attempt",
     "notify_parents",
     "pending_cancel_fields",
     "send_outcome",
@@ -84,8 +76,6 @@ def commit_turn(run: RunState, replay: Replay, turn: Turn) -> None:
     if ending is not None and ending.size > run.value_max:
         reason = f"the result, error or new input has over {run.value_max:,} bytes: store the data elsewhere"
         replay.refuse(reason, run.program.first_line)
-    if replay.fault is not None and run.is_task and _follow_executor(run, replay, turn.rows):
-        return
     if replay.fault is not None and not (is_cancel_due(run, replay) and replay.can_cancel_bug()):
         become_stuck(run, replay.fault)
         return
@@ -218,9 +208,6 @@ def _store_progress(run: RunState, replay: Replay, queued: Sequence[JournalEntry
         if open_step.entry.ended is None:
             steps.pause(open_step, open_step.entry)
     steps.find_due(replay, run.now, run.actions)
-    if run.is_task and (unadmitted := find_unadmitted_step(run)) is not None:
-        _return_to_backlog(run, unadmitted)
-        return
     is_waiting = not (run.outcomes or steps.has_work())
     fields: dict[str, Any] = {
         "status": "running", "is_waiting": False, "waits": (), "timer": None,
@@ -283,7 +270,6 @@ def become_stuck(run: RunState, fault: Fault) -> None:
         timer=None, waits=(), stuck_at=record.stuck_at if record.status == "stuck" else run.now,
         traceback=fault.traceback, holder=None,
     )  # fmt: skip
-    _close_first_attempt(run, run.is_inherited)
     # Store a compensation's entry even without an outcome, so that resume() sees it and rewinds only to step 1.
     for open_step in steps.finished:
         if open_step.entry.is_compensation and open_step.entry.ended is None:
@@ -296,138 +282,6 @@ def become_stuck(run: RunState, fault: Fault) -> None:
     ]
     run.phase, run.permits = "settling", ()
     run.unload()
-
-
-# The backlog of tasks
-
-
-def find_unadmitted_step(run: RunState) -> OpenStep | None:
-    """Return the step of a loaded task if its function has to run, but has no permit to do so here."""
-    surroundings, steps = run.surroundings, run.steps
-    if (run.has_permit and not surroundings.is_stopping) or not surroundings.has_queues:
-        return None
-    open_step = next(steps.in_state("due", "paused"), None)
-    if open_step is None or open_step.step is None or run.position or steps.reusable_outcomes:
-        return None
-    # The last attempt of a step that is given up only finds out whether a transaction has committed.
-    is_given_up = open_step.step.is_abandoned or (open_step.entry is not None and open_step.entry.error is not None)
-    return None if is_given_up else open_step
-
-
-def enter_backlog(run: RunState, stage: Stage, due: float) -> None:
-    """Put a run that is not loaded into the backlog. ``due`` is the time from which it may be attempted."""
-    run.phase = "delayed" if stage == "delayed" else "asleep"
-    run.change(
-        stage=stage, due=due, ticket=run.surroundings.new_ticket(), is_waiting=True, is_queued=stage == "delayed",
-        app_version=run.surroundings.app_version, holder=None,
-    )  # fmt: skip
-    if stage == "waiting":
-        begin_to_wait(run)
-
-
-def begin_to_wait(run: RunState) -> None:
-    """Let a run in the backlog wait for a worker."""
-    program, limit = run.program, next(iter(run.program.step_limits.values()), None)
-    awaited = "a free worker" if limit is None else f"a place in the limit {limit.name}"
-    wait = JournalEntry("sleep", f"{program.task_step.name}: {awaited}", run.record.due, program.first_line)
-    if run.record.stage == "retrying" and run.record.waits:  # operators select tasks by their last error
-        wait.failures = run.record.waits[0].failures
-    run.change(stage="waiting", is_queued=False, waits=(wait,))
-    run.phase = "asleep"
-
-
-def _return_to_backlog(run: RunState, open_step: OpenStep) -> None:
-    """Unload a task until its turn comes. The caller must have exclusive access to the run."""
-    record, entry = run.record, open_step.entry
-    commit = run.change(status="running", reason="", line="", traceback="", timer=None, epoch=run.epoch, passed=0)
-    _close_first_attempt(run, open_step.is_inherited and open_step not in run.storing)
-    if open_step not in run.storing:  # no attempt has left a result
-        if open_step.is_inherited:
-            run.change(lost_at=run.now)
-        if entry is not None:
-            # This voids the attempt's token. A trial note stays only if its worker may have died.
-            may_have_crashed = open_step.is_inherited and entry.epoch != run.epoch
-            voided = entry if may_have_crashed else msgspec.structs.replace(entry, epoch=0)
-            commit.entries.append((open_step.key, voided, False))
-    if record.deadline is not None:
-        commit.reminders += ((DEADLINE, None),)
-    # An attempt that was lost keeps its position in the queue.
-    due = max(record.due or record.begins or record.started, record.repairs[-1].at if record.repairs else 0.0)
-    if open_step.state == "paused":
-        enter_backlog(run, "retrying", entry.until or due)
-        run.change(waits=(entry.summary(),))
-    else:
-        enter_backlog(run, "waiting", (entry and entry.until) or due)
-        if entry is not None and entry.failures:  # the pause before its retry is already over
-            run.change(waits=(msgspec.structs.replace(run.record.waits[0], failures=entry.failures[-1:]),))
-    run.steps, run.permits, run.alarm = OpenSteps(), (), math.inf
-    run.unload()
-
-
-def note_first_attempt(run: RunState, runner: AttemptToken | None) -> None:
-    """Note who gets a task first, if its output lists its attempts. The commit changes the record anyway."""
-    if (
-        run.program.task_step.encode_first is not None
-        and not old_rules.may_hide_attempts(run.record)
-        and run.record.first_attempt is None
-    ):
-        worker = run.surroundings.worker_name() if runner is None else runner.worker
-        run.change(first_attempt=FirstAttempt(worker, run.now))
-
-
-def _close_first_attempt(run: RunState, is_lost: bool) -> None:
-    if (first := run.record.first_attempt) is not None and first.state == "current":
-        run.change(first_attempt=FirstAttempt(first.worker, first.started, "lost" if is_lost else "void"))
-
-
-def leave_backlog(run: RunState, stage: Stage | None) -> None:
-    """Take a run out of the backlog. From now on, a reminder watches its deadline."""
-    commit = run.change(stage=stage, ticket=0, is_waiting=False, waits=(), epoch=run.epoch)
-    if run.record.deadline is not None and not run.record.cancel:
-        commit.reminders += ((DEADLINE, run.record.deadline),)
-
-
-# Tasks that their executor understands, and their owner does not, because they run different versions of the app
-
-
-def find_foreign_step(run: RunState, replay: Replay) -> OpenStep | None:
-    """Return the step of a task if another worker has taken it, although ``run()`` raises here before that step."""
-    if not run.is_task or replay.fault is None or replay.fault.error is None:
-        return None
-    open_step = run.steps.by_key.get(run.program.task_key)
-    return open_step if open_step is not None and open_step.step is None else None
-
-
-def adopt_task_outcome(run: RunState, replay: Replay, entry: JournalEntry | None) -> None:
-    """If ``run()`` of a task cannot take the outcome of its step, prepare to end the run with it as it is stored."""
-    if replay.fault is not None and entry is not None and entry.position and not replay.can_cancel_bug():
-        replay.ending = replay.ending or Ending(entry.value, error=entry.error)
-
-
-def _follow_executor(run: RunState, replay: Replay, rows: ReadRows) -> bool:
-    """Store the progress of a task whose ``run()`` cannot go on. Returns False if it has to become stuck."""
-    ending, open_step = replay.ending, find_foreign_step(run, replay)
-    if ending is not None and ending.size <= run.value_max:
-        has_committed = run.program.is_transaction and ending.error is None
-        if run.has_pending_cancel(run.now) and not has_committed:
-            run.change(cancel="raised")
-            ending = Ending(error=Error("Canceled", f"{run.shown} was canceled"))
-        _end_after_run_method(run, replay, ending, rows)
-    elif open_step is None:
-        return False
-    elif open_step.state == "running":
-        run.change(status="running", reason="", line="", epoch=run.epoch, holder=None)
-        run.phase = "running"
-    elif open_step.entry.ended is not None:
-        store_results(run)
-    elif run.record.cancel:
-        return False
-    else:
-        if run.steps.finished:
-            store_results(run)
-            run.steps.pause(open_step, open_step.entry)
-        _return_to_backlog(run, open_step)
-    return True
 
 
 # Restarting and ending
@@ -506,8 +360,7 @@ def end(
     run.change(
         status=status, ended=now, reason=reason if error is None else error.message[:500], line=line, waits=(),
         is_waiting=False, parents=parents_left, steps=run.position if run.replay is not None else record.steps,
-        timer=now if parents_left else None,
-        stage=None, ticket=0, due=0, traceback="", holder=None,
+        timer=now if parents_left else None, traceback="", holder=None,
     )  # fmt: skip
     run.phase = "failed" if status == "failed" else "ended"
     run.alarm, run.permits, run.failing_steps = math.inf, (), NO_FAILING_STEPS

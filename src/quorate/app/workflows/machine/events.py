@@ -10,7 +10,7 @@ from collections.abc import Container, Sequence
 
 import msgspec
 
-from quorate.app.core.records.runs import AttemptToken, JournalEntry
+from quorate.app.core.records.runs import JournalEntry
 from quorate.app.core.records.setbacks import AnySetback
 from quorate.app.workflows.journal.commit import ReadRows, RunCommit
 from quorate.app.workflows.journal.records import Parent, StartOptions
@@ -43,10 +43,8 @@ __all__ = [
     "RunEvent",
     "SignalRequest",
     "Start",
-    "Take",
     "Terminate",
     "Tick",
-    "TimePassed",
     "Turn",
 ]  # fmt: skip
 
@@ -78,25 +76,8 @@ class Start(Request):
     headers: dict[str, str] | None
     options: StartOptions | None
     parent: Parent | None = None
-    has_permit: bool = False
-    """For a task: whether it may begin here at once."""
     limit_token: str = ""
     """For a workflow with a limit: the token under which the run has got its permit already, if it has."""
-
-
-class Take(Request):
-    """A worker has room for a waiting task. ``runner`` is its token, or None if it is the run's owner.
-
-    ``input`` and ``entry`` are the task's journal.
-    """
-
-    runner: AttemptToken | None
-    input: JournalEntry
-    entry: JournalEntry
-
-
-class TimePassed(Request):
-    """By the dispatcher's clock, the delay, the pause or the deadline of a task in the backlog has ended."""
 
 
 class SignalRequest(Request):

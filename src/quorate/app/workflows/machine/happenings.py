@@ -19,10 +19,8 @@ from quorate.app.workflows.journal.records import CHILD
 from quorate.app.workflows.machine import repairing
 from quorate.app.workflows.machine.advancing import advance, is_code_behind, leave, waits_of
 from quorate.app.workflows.machine.commits import (
-    adopt_task_outcome,
     commit_turn,
     drop_steps,
-    find_foreign_step,
     is_cancel_due,
     store_cancel,
 )
@@ -160,8 +158,6 @@ def _act_on_commit(run: RunState, event: Committed) -> None:
         for key, entry in outcomes:
             if replay.fault is None or replay.can_cancel_bug():
                 replay.deliver(key, entry)
-    if run.is_task and run.replay is not None and run.replay.fault is not None:
-        adopt_task_outcome(run, run.replay, dict(outcomes).get(run.program.task_key))
     advance(run)
 
 
@@ -172,11 +168,7 @@ def _begin_replay(run: RunState, journal: Sequence[tuple[str, JournalEntry]]) ->
         run.steps = OpenSteps()
     replay = run.replay = run.new_replay()
     run.permits = replay.steps
-    if len(journal) == 1:
-        replay.begin(journal[0][1])
-    else:  # a task has left the backlog
-        replay.begin_with(dict(journal))
-        _restore_steps(run, replay, dict(journal))
+    replay.begin(journal[0][1])
 
 
 @on(ItemsStored, *ACTIVE, *_INACTIVE_PHASES)
@@ -222,8 +214,6 @@ def _continue_from_replay(run: RunState, event: Loaded) -> None:
     run.phase = "retrying" if run.record.status == "stuck" else "resuming"
     run.position = run.loaded_position = max(entry.position for entry in entries.values())
     _restore_steps(run, replay, entries)
-    if run.is_task:
-        adopt_task_outcome(run, replay, entries.get(run.program.task_key))
     for name, entry in entries.items():
         if name.startswith(CHILD):
             waits_of(run).add_child(name[len(CHILD) :], entry)
@@ -293,13 +283,6 @@ def _note_attempt_result(run: RunState, open_step: OpenStep, result: AttemptResu
     was_given_up = entry.error is not None
     if result.setback is not None and (reason := decide_setback(entry, result.setback, run.now)):
         fault = Fault(reason, entry.line)
-    if run.is_task and run.replay is not None and find_foreign_step(run, run.replay) is not None:
-        # The run becomes stuck after all if the attempt says so, or if its executor has not understood the task either.
-        own_fault = run.replay.fault
-        if fault is not None:
-            run.replay.fault = None
-        elif own_fault is not None and entry.prevented > open_step.entry.prevented:
-            run.replay.fault = own_fault._replace(error=None)
     if fault is not None and run.replay is not None:
         run.replay.refuse(fault.reason, fault.line, is_logged=True)
         if open_step.runner is None and entry.kind == "step" and entry.error is None:
@@ -331,11 +314,10 @@ def _note_attempt_result(run: RunState, open_step: OpenStep, result: AttemptResu
 def _must_remove_token(run: RunState) -> bool:
     """Return whether the token of a lost attempt has to leave the journal before the next attempt begins here.
 
-    The stale token would keep a later owner from asking the holder about the next attempt. A task's token is removed
-    anyway when the task returns to the backlog.
+    The stale token would keep a later owner from asking the holder about the next attempt.
     """
     has_holder = run.record.holder is not None or run.phase in ("resuming", "retrying")
-    return has_holder and run.phase in LOADED and not (run.is_task and run.surroundings.has_queues)
+    return has_holder and run.phase in LOADED
 
 
 def _may_confirm_at_once(run: RunState, open_step: OpenStep) -> bool:

@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from typing import Final
 
-import msgspec
-
 from quorate.app.core._core import TooLarge
 from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.runs import END, INPUT, VERSION, Error, JournalEntry, Repair, RunRecord
@@ -27,15 +25,11 @@ from quorate.app.workflows.journal.records import (
 )
 from quorate.app.workflows.machine.advancing import waits_of
 from quorate.app.workflows.machine.commits import (
-    begin_to_wait,
     drop_steps,
     end,
     enqueue,
-    enter_backlog,
-    leave_backlog,
     leave_limit,
     must_queue,
-    note_first_attempt,
     notify_parents,
     pending_cancel_fields,
     send_outcome,
@@ -55,9 +49,7 @@ from quorate.app.workflows.machine.events import (
     ReturnOutcome,
     SignalRequest,
     Start,
-    Take,
     Terminate,
-    TimePassed,
 )
 from quorate.app.workflows.machine.happenings import unstored_results
 from quorate.app.workflows.machine.run import (
@@ -93,8 +85,6 @@ def _wake(run: RunState) -> None:
     """
     if run.phase == "asleep":
         run.load()
-        if run.record.ticket:
-            leave_backlog(run, None)
     elif run.phase == "resting":
         run.phase = "resuming"
     if run.phase not in QUEUED:
@@ -136,8 +126,6 @@ def refuse_ended(run: RunState, event: object = None) -> None:
 @on(Resume, *CLOSING)
 @on(Terminate, *CLOSING)
 @on(Admit, *CLOSING)
-@on(Take, *CLOSING)
-@on(TimePassed, *CLOSING)
 @on(Follow, *CLOSING)
 @on(ReturnOutcome, *CLOSING)
 @on(ChildEnded, *CLOSING)
@@ -203,7 +191,7 @@ def _start(run: RunState, event: Start) -> None:
         surroundings.new_id(12), version=VERSION, status="running",
         started=now, digest=event.digest, epoch=run.epoch, headers=event.headers, known_patches=program.patches,
         shape=event.shape, waits_for_clean_up=True, format=FORMAT,
-        stage="executing" if event.has_permit else None, holder=surroundings.new_holder(),
+        holder=surroundings.new_holder(),
         creator=None if event.parent is None else identify_start(event.parent),
         enqueued=event.options.enqueued if isinstance(event.options, RelayedOptions) else None,
         row=event.options.row if isinstance(event.options, RelayedOptions) else b"",
@@ -214,23 +202,10 @@ def _start(run: RunState, event: Start) -> None:
     run.commit = RunCommit(record=run.record, entries=[(INPUT, input, False)])
     if event.parent is not None:
         _subscribe(run, event.parent)
-    if run.is_task and not event.has_permit and surroundings.has_queues:
-        _start_in_backlog(run, event.options or StartOptions())
-    elif event.options is not None or program.limit is not None:
+    if event.options is not None or program.limit is not None:
         _apply_options(run, event.options or StartOptions(), event.limit_token)
     if run.phase == "starting":
-        if event.has_permit:
-            note_first_attempt(run, None)
-            if event.options is not None and event.options.since:
-                run.change(due=event.options.since)  # its place in the backlog, if a pause or a crash sends it there
-        run.awaits, run.outcomes, run.has_permit = run.commit, [(INPUT, input)], event.has_permit
-
-
-def _start_in_backlog(run: RunState, options: StartOptions) -> None:
-    deadline = None if options.deadline is None else run.now + options.deadline
-    begins = run.now + options.after if options.after or options.deadline == 0 else None
-    run.change(group=options.group, priority=options.priority or 0, deadline=deadline, begins=begins)
-    enter_backlog(run, "waiting" if begins is None else "delayed", options.since or run.now + options.after)
+        run.awaits, run.outcomes = run.commit, [(INPUT, input)]
 
 
 def _apply_options(run: RunState, options: StartOptions, limit_token: str) -> None:
@@ -321,45 +296,6 @@ def _begin_queued_run(run: RunState) -> None:
     run.change(is_queued=False, admitted=run.record.admitted if run.record.repairs else run.now)
     run.phase = "asleep"
     _wake(run)
-
-
-# Tasks in the backlog
-
-ignore(Take, "absent", *QUEUED, *WORKING, *STUCK, *TERMINAL)
-ignore(TimePassed, "absent", "queued", *WORKING, *STUCK, *TERMINAL)
-
-
-@on(Take, "asleep")
-def _take(run: RunState, event: Take) -> None:
-    """Give a waiting task to a worker. The token of another worker is durable before that worker learns of it."""
-    record, program = run.record, run.program
-    if record.stage != "waiting":
-        return
-    if run.awaits is not None:
-        raise Overloaded(f"{run.shown} has only just begun to wait: try again")
-    if _has_unhandled_deadline(run):
-        _request_cancel(run, DeadlinePassed())
-        return
-    leave_backlog(run, "executing")
-    note_first_attempt(run, event.runner)
-    entry = msgspec.structs.replace(event.entry, started=run.now, until=None, runner=event.runner)
-    if event.runner is not None:
-        run.write().entries.append((program.task_key, entry, False))
-    else:
-        run.change(holder=run.surroundings.new_holder())
-    run.phase, run.awaits, run.outcomes = "starting", run.commit, [(INPUT, event.input), (program.task_key, entry)]
-    run.has_permit, run.is_inherited = event.runner is None, bool(record.lost_at)
-
-
-@on(TimePassed, "delayed", "asleep")
-def _check_times(run: RunState, event: TimePassed) -> None:
-    """Cancel a task in the backlog, or let it wait for a worker, if the time for that has come by the owner's clock."""
-    if not run.record.ticket:
-        return
-    if _has_unhandled_deadline(run):
-        (_cancel_queued if run.phase == "delayed" else _request_cancel)(run, DeadlinePassed())
-    elif run.record.stage != "waiting" and run.record.due <= run.now:
-        begin_to_wait(run)
 
 
 # Cancel, and the deadline
@@ -562,8 +498,6 @@ ignore(Remind, "absent", *QUEUED)
 @on(Remind, "asleep", "stuck")
 def _load_for_reminder(run: RunState, event: Remind) -> None:
     """Load the run. Each new owner of a stuck run retries it once, because the new owner's code may fix the bug."""
-    if run.record.ticket:  # the reminder is from before the task entered the backlog
-        return
     if run.phase == "asleep" or run.record.epoch != run.epoch:
         if event.is_store_failing:
             # Test the store by rewriting the unchanged record. If that fails too, the reminder is retried later, and no

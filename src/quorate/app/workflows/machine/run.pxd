@@ -19,7 +19,7 @@ cdef class RunState:
     cdef public Py_ssize_t position, loaded_position
     cdef public Holdings holdings
     cdef public list storing, outcomes, actions
-    cdef public bint is_inherited, is_past_deadline, is_task, has_permit
+    cdef public bint is_inherited, is_past_deadline
     cdef public double rests_until, alarm, now
 
     cpdef write(self)  # without a type, because Cython makes invalid C of `run.write().rows += ...`

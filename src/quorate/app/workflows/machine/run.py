@@ -18,8 +18,8 @@ A run that has work to do passes through the following phases, and then returns 
 
 * delayed: the run waits for the time set by ``after=``. queued: it waits for a permit from its limit.
 * asleep: the run is open, but not loaded. Either ``run()`` is at a wait, or the run has work to do and the reminder
-  that loads it has not been delivered yet, or it is a task in the backlog.
-* starting: the run's start or restart, or a task's exit from the backlog, is not durable yet.
+  that loads it has not been delivered yet.
+* starting: the run's start or restart is not durable yet.
 * repairing: the run ends its attempts in other workers, and changes its journal as the last ``resume()`` asked.
 * loading: the journal is being read and replayed.
 * resuming: the run is loaded, but it starts no attempt until one commit has shown that the store accepts writes.
@@ -32,17 +32,6 @@ A run that has work to do passes through the following phases, and then returns 
 * closing: the run's key is being deactivated, as when its slot moves. ``run()`` does not continue. The results of
   attempts are stored, or the attempts are handed over to the next owner.
 * closed: the run writes nothing more.
-
-The record of an ``@app.task`` also has a *stage*. Unless it is executing, the run is in the *backlog*::
-
-    start ──▶ delayed ──▶ waiting ──Take──▶ executing ──▶ ended, failed or stuck
-                           ▲   ▲              │  │
-                           │   └── retrying ◀─┘  │
-                           └─────────────────────┘  the attempt was lost, or has not begun
-
-A start without a delay is waiting at once, or executing if its owner has a permit for it. A run in the backlog has a
-ticket in its record, the phase "delayed" or "asleep", and no reminder. The dispatcher of its queue finds it through the
-rows of ``journal/backlog.py``.
 """
 
 from __future__ import annotations
@@ -151,10 +140,6 @@ class Surroundings(Protocol):
     """What a run's state machine may ask about its worker, app and store. Nothing here waits or has a side effect."""
 
     @property
-    def has_queues(self) -> bool:
-        """Whether tasks wait in the backlog. That needs a store with indexes."""
-
-    @property
     def is_stopping(self) -> bool:
         """Whether the worker is stopping, and so starts no more attempts."""
 
@@ -165,14 +150,8 @@ class Surroundings(Protocol):
     @property
     def app_version(self) -> str: ...
 
-    @property
-    def worker_name(self) -> Callable[[], str]: ...
-
     def new_id(self, size: int) -> str:
         """Return ``size`` random bytes, as text."""
-
-    def new_ticket(self) -> int:
-        """Return a number for a task's stay in the backlog. It is higher than this worker's earlier ones."""
 
     def new_holder(self) -> Holder | None:
         """Return the holder for a run that begins to execute here, or None if this worker keeps no attempts."""
@@ -191,8 +170,8 @@ class RunState:
     """
 
     __slots__ = (
-        "actions", "alarm", "awaits", "commit", "direct_token", "entries_max", "epoch", "failing_steps", "has_permit",
-        "holdings", "id", "is_inherited", "is_past_deadline", "is_task", "loaded_position", "now", "outcomes",
+        "actions", "alarm", "awaits", "commit", "direct_token", "entries_max", "epoch", "failing_steps",
+        "holdings", "id", "is_inherited", "is_past_deadline", "loaded_position", "now", "outcomes",
         "permits", "phase", "position", "program", "record", "repair", "replay", "rests_until", "shown", "steps",
         "storing", "surroundings", "value_max", "waits",
     )  # fmt: skip
@@ -236,9 +215,6 @@ class RunState:
         planned."""
         self.is_inherited = False
         """Whether a former owner of the run may have died while the run's open steps were running."""
-        self.is_task = program.queued is not None
-        self.has_permit = False
-        """Whether the driver holds a permit of this worker's queues for the task's next attempt."""
         self.direct_token = ""
         """The token of a permit that the limit has granted directly, until its ``admit`` arrives; see ``direct.py``."""
         self.is_past_deadline = False
@@ -330,7 +306,6 @@ class RunState:
 
     def unload(self) -> None:
         """Drop the execution of ``run()``, if there is one in memory."""
-        self.has_permit = False
         if self.replay is not None:
             self.actions.append(Unload(self.replay))
             self.replay = self.waits = None

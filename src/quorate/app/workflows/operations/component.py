@@ -6,14 +6,14 @@ Its keys are run ids, and its methods pass requests to each run's state machine.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator
 from typing import Any, ClassVar, Final
 
 import msgspec
 
 from quorate.app.common.transient import is_transient
 from quorate.app.core.records.runs import INPUT, SCHEMA, Holder, JournalEntry, RunRecord
-from quorate.app.delivery.row_starts import ENQUEUE_SOURCE, ROW_HEADER, RowStart
+from quorate.app.delivery.row_starts import ROW_HEADER, RowStart
 from quorate.app.delivery.step_calls import StepCall
 from quorate.app.limits.records import PREFIX, join_run_name
 from quorate.app.model.component import Component
@@ -25,11 +25,9 @@ from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation, Refused
 from quorate.app.values import flags
-from quorate.app.workflows.attempts.admission import AttemptPermit, PermitSource
 from quorate.app.workflows.attempts.awaited import explain_awaited_worker
 from quorate.app.workflows.attempts.detached import Interest
 from quorate.app.workflows.attempts.engine import Engine
-from quorate.app.workflows.attempts.handover import RemoteAttempt
 from quorate.app.workflows.journal.commit import DEADLINE, NO_ROWS, START
 from quorate.app.workflows.journal.earlier import is_outdated
 from quorate.app.workflows.journal.kept import KEPT
@@ -122,8 +120,7 @@ class Runs(Component[str]):
         """
         if self._driver is None:
             program, engine = self.__quorate_program__, self.engine
-            state, task_key = self._activation.state, program.task_key if program.queued else ""
-            stored = StoredRun(state, program.retention_of, task_key, bool(program.outputs), engine.clock)
+            stored = StoredRun(self._activation.state, program.retention_of, bool(program.outputs), engine.clock)
             try:
                 if not stored.is_absent():
                     await stored.load()
@@ -187,17 +184,9 @@ class Runs(Component[str]):
                     )
                 return False
             data = encode_received_input(program, input)
-            queues = engine.queues if program.queued is not None and engine.has_queues else None
-            if (
-                queues is not None
-                and queues.is_room_in_doubt()
-                and await queues.check_room(is_relayed=_is_start_stored())
-            ):
-                stored.state.edit().advances_task = True
             digest, shape = program.describe_input(input)
             headers = program.extensions.outgoing_headers()
             row = context.row if type(context) is RowStart else b""
-            wait = self._wait_for_room(queues, options or StartOptions()) if row and queues is not None else None
             if headers is not None or (options is not None and options.since is not None):
                 options = self._backdate_options(options, headers or {})
                 if headers and (row_header := headers.pop(ROW_HEADER, "")) and not row and _is_message():
@@ -205,20 +194,17 @@ class Runs(Component[str]):
                 headers = headers or None
             if row:
                 options = _with_row(options, row)
-            permit = None if wait is None else await wait
             is_due = options is None or not (options.after or options.deadline == 0)
-            if is_due and wait is None and queues is not None:
-                permit = queues.admit_new(program.name)  # which saves the task its way through the backlog
             token = await self._ask_limit(options) if is_due and program.limit is not None else ""
-            start = events.Start(data, digest, shape, headers, options, parent, bool(permit), token)
-            await driver.request(start, permit)
+            start = events.Start(data, digest, shape, headers, options, parent, token)
+            await driver.request(start)
             engine.run_starts[program] += 1
         except _REFUSALS as error:
             raise Refused(error) from None
         return True
 
     def _backdate_options(self, options: StartOptions | None, headers: dict[str, str]) -> StartOptions | None:
-        """For a start from ``enqueue`` or an outbox, return options whose times count from when its row was stored."""
+        """For a start from an outbox, return options whose times count from when its row was stored."""
         sent_at = pop_send_time(headers, self.__quorate_program__.name, self._activation.key)
         # The offset of the sender's clock is unknown, so assume the median of the workers' offsets.
         offset = self.engine.environment.clock_offsets.median
@@ -237,13 +223,6 @@ class Runs(Component[str]):
         answer = self.engine.direct_permits(program).ask(join_run_name(program.name, token, self.key), group, priority)
         return token if answer is not None and await answer else ""
 
-    def _wait_for_room(self, queues: PermitSource, options: StartOptions) -> Awaitable[AttemptPermit | None] | None:
-        """Return a short wait for the permit of a relayed task, unless it has a delay or a deadline to watch."""
-        if options.after or options.deadline is not None:
-            return None
-        task, due = self.__quorate_program__.name, options.since or self.engine.now()
-        return queues.admit_relayed(task, options.priority or 0, options.group, due, self._activation)
-
     async def _input_difference(self, input: Any) -> str | None:
         """Return how ``input`` differs from the input with which the run was first started, or None if they match."""
         record, entry = await self._require_record(), await self._driver.stored.entry(INPUT)
@@ -261,7 +240,7 @@ class Runs(Component[str]):
             return
         if driver.stored.record.ended is not None:
             HeldAnswer(invocation, self._activation, await driver.stored.outcome())
-        elif driver.is_active or driver.run.phase == "queued" or driver.run.record.stage == "waiting":
+        elif driver.is_active or driver.run.phase == "queued":
             waiters = driver.waiters = driver.waiters or Waiters()
             waiters.hold(HeldAnswer(invocation, self._activation))
 
@@ -277,41 +256,29 @@ class Runs(Component[str]):
     @call(idempotent=True)
     async def cancel(self) -> None:
         """Store a cancellation request."""
-        await self._hurry_if_absent()
         await self._request(events.CancelRequest())
-
-    async def _hurry_if_absent(self) -> None:
-        """Keep a run that may be enqueued from waiting behind a burst; see ``tasks/dispatch/held_starts.py``."""
-        if (await self._load()).stored.record is None and self.engine.queues is not None:
-            self.engine.queues.hurry(self.__quorate_program__.name)
 
     @read
     async def status(self) -> WorkflowStatus:
         """Return the status."""
-        await self._hurry_if_absent()
         status = WorkflowStatus.of(self.__quorate_program__.name, self.key, record := await self._require_record())
         if record.is_queued:
             reason = record.limit and await find_deadlock(self.engine, record.limit, record.group)
             return msgspec.structs.replace(status, reason=reason)
         if record.ended:
             return status
-        reason = record.reason or self._explain_wait(record) or self._describe_overdue_thread()
+        reason = record.reason or self._explain_wait() or self._describe_overdue_thread()
         return msgspec.structs.replace(status, steps=self._driver.run.steps_done, reason=reason)
 
-    def _explain_wait(self, record: RunRecord) -> str:
-        """Return why no worker takes a waiting task, or which absent worker the run awaits, or an empty string."""
-        if (queues := self.engine.queues) is not None and record.stage == "waiting":
-            return queues.explain_wait(self.__quorate_program__.name)
+    def _explain_wait(self) -> str:
+        """Return which absent worker the run awaits, or an empty string."""
         return explain_awaited_worker(
             self.engine.absences, self.engine.table, self._driver.run, self._driver.awaited_processes()
         )
 
     def _describe_overdue_thread(self) -> str:
         """Describe a thread of this run that is still running past its time limit, or return an empty string."""
-        program = self.__quorate_program__
-        if program.queued and isinstance(attempt := self._driver.attempt_at(program.task_key), RemoteAttempt):
-            return attempt.warning
-        return self.engine.runtime.threads.describe_overdue(f"{program.name} {self.key!r}")
+        return self.engine.runtime.threads.describe_overdue(f"{self.__quorate_program__.name} {self.key!r}")
 
     @stream
     async def result(self, seconds: float) -> AsyncIterator[JournalEntry]:
@@ -344,7 +311,7 @@ class Runs(Component[str]):
         description = "it is still queued" if record.is_queued else description
         if record.reason:
             return f"{description} at {record.line}: {record.reason}"
-        if reason := self._explain_wait(record):
+        if reason := self._explain_wait():
             return f"it waits, because {reason}"
         open_entries = [step.entry for step in self._driver.run.steps.by_key.values()]
         for entry in open_entries or (record.waits if record.is_waiting else ()):
@@ -674,15 +641,6 @@ def _copy_secret_flags(input: bytes) -> bytes:
     if context.name == "follow":  # a parent or a schedule passes the encoded arguments of `start`
         original = msgspec.msgpack.decode(flags.items_of(bytes(context.call.arguments))[1], type=bytes)
     return flags.copy_flags(input, original if flags.is_secret(original) else flags.items_of(original)[0])
-
-
-def _is_start_stored() -> bool:
-    """Return whether the start that is being served already takes room in the cluster.
-
-    A stored message or a row of ``enqueue`` does. A direct call or a row of an outbox does not.
-    """
-    context = current.get()
-    return context.row.startswith(ENQUEUE_SOURCE) if type(context) is RowStart else _is_message()
 
 
 def _is_message() -> bool:

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import math
 import time
@@ -29,7 +30,7 @@ import msgspec
 
 from quorate.aio import Client
 from quorate.app.core._core import slot_of
-from quorate.app.core.records.runs import BACKLOG, RunRecord
+from quorate.app.core.records.runs import RunRecord
 from quorate.app.core.records.slots import SlotId
 from quorate.app.health.status import Forecast, StuckGroup
 from quorate.app.model.context import Runtime
@@ -37,11 +38,10 @@ from quorate.app.placement.table import Table
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.scan import scan_keys
-from quorate.app.state.store import Address, IndexRange, IndexStore
+from quorate.app.state.store import Address
 from quorate.app.stats.problems import first_line
 from quorate.app.workflows.operations.checking import BATCH_RUNS, Checker, read_head
 from quorate.app.workflows.replay.program import Program
-from quorate.client.keys import prefix_end
 from quorate.errors import QuorateError, SessionLost
 
 __all__ = ["DeploymentCheck"]
@@ -219,7 +219,7 @@ class _WorkflowCheck:
             # Fence off the slot's former owner, so that its writes fail. Otherwise it could store a run as waiting
             # after the scan has passed that run.
             await owned.state.take()
-        scan = scan_keys(self._read_keys, b"", PAGE_KEYS)
+        scan = scan_keys(functools.partial(self._store.keys, self._name), b"", PAGE_KEYS)
         batch_size = 1 if is_one_at_a_time else BATCH_RUNS
         async for keys in scan:
             addresses = filter(is_ours, map(self._address, keys))
@@ -238,16 +238,6 @@ class _WorkflowCheck:
         for slot_id, owned in slots.items():
             if self.pending.get(slot_id) is owned:
                 del self.pending[slot_id]
-
-    async def _read_keys(self, start: bytes, limit: int) -> list[bytes]:
-        """Return the next runs to check. Of a task's backlog, which can have any size, they are a sample."""
-        store = self._store
-        if not (self._checker.program.queued and isinstance(store, IndexStore)):
-            return await store.keys(self._name, start, limit)
-        if start:
-            return []
-        matches, _ = await store.search(IndexRange(self._name, "", BACKLOG, prefix_end(BACKLOG)), limit, False)
-        return sorted({match.key for match in matches})
 
     def _add_finding(self, address: Address, line: str, reason: str) -> None:
         if all(line != known_line for known_line, _ in self._findings.values()):

@@ -19,7 +19,7 @@ cdef class Driver:
     cdef public object waiters
     cdef Engine _engine
     cdef Holdings _holdings
-    cdef object _activation, _request_commit, _extensions, _became_inactive, _activation_hold, _alarm, _permit
+    cdef object _activation, _request_commit, _extensions, _became_inactive, _activation_hold, _alarm
     cdef list _events
     cdef RunningAttempts _attempts
     cdef bint _is_scheduled, _is_closing, _has_turn, _wants_turn

@@ -25,7 +25,6 @@ from quorate.app.model.clock import Alarm
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.invocation import Hold
 from quorate.app.stats.run_errors import log_run_error
-from quorate.app.workflows.attempts.admission import AttemptPermit
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.handover import find_kept_attempts, forget_attempt
 from quorate.app.workflows.attempts.running import AnyAttempt, RunningAttempts
@@ -40,7 +39,7 @@ from quorate.app.workflows.machine.events import AttemptsEnded, Committed, RunEv
 from quorate.app.workflows.machine.machine import holdings_of, step, wanted_rows
 from quorate.app.workflows.machine.run import RunState
 from quorate.app.workflows.machine.waits import entry_of_wait
-from quorate.app.workflows.operations.answers import HOLD_SECONDS, Waiters, deactivate_ended, deactivate_soon
+from quorate.app.workflows.operations.answers import Waiters, deactivate_ended, deactivate_soon
 from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.replay import Fault, Replay, Step
 from quorate.errors import Indeterminate, Moved, QuorateError
@@ -74,9 +73,6 @@ class Probe(Protocol):
     async def around(self, activation: Activation, step: Step, proceed: Callable[[], Awaitable[Any]]) -> Any:
         """Wrap one attempt of a step or call, which ``proceed()`` performs. Raise RetryAfter to have it repeated."""
 
-    async def around_leased(self, task: str, id: str, step: Step, proceed: Callable[[], Awaitable[Any]]) -> Any:
-        """Like :meth:`around`, for an attempt at a task whose run another worker owns."""
-
 
 class Driver:
     """Drives the state machine of one run, for as long as the run's key is active."""
@@ -94,7 +90,6 @@ class Driver:
         "_holdings",
         "_is_closing",
         "_is_scheduled",
-        "_permit",
         "_request_commit",
         "_wants_turn",
         "run",
@@ -126,24 +121,16 @@ class Driver:
         self._activation_hold: Hold | None = None
         """Keeps the run's key in memory while the run is active."""
         self._attempts: RunningAttempts | None = None
-        self._permit: AttemptPermit | None = None
-        """The permit for a task's next attempt, from its request until that attempt starts."""
         self._alarm: Alarm | None = None
 
     # Requests
 
-    async def request(self, event: events.Request, permit: AttemptPermit | None = None) -> None:
+    async def request(self, event: events.Request) -> None:
         """Pass a request to the state machine, and add the resulting commit to the running call's transaction.
 
-        Raises if the machine refuses the request. The driver takes over ``permit``, and releases it if it is not used.
+        Raises if the machine refuses the request.
         """
-        try:
-            decision = self._decide(event)
-            if permit is not None and self._permit is None:
-                self._permit, permit = permit, None
-        finally:
-            if permit is not None:
-                permit.release()
+        decision = self._decide(event)
         self._perform(decision)
         if (commit := decision.commit) is not None:
             await self.stored.write(commit)
@@ -267,9 +254,6 @@ class Driver:
             self._engine.probe.on_decision(self._activation, self)
         for action in decision.actions:
             _ACTION_HANDLERS[type(action)](self, action)
-        if self._permit is not None and not (self.run.has_permit and holdings.is_active):
-            self._permit.release()
-            self._permit = None
         if holdings is not self._holdings:
             self._update_holdings(holdings)
 
@@ -364,10 +348,7 @@ class Driver:
         """If the commit ends the run, wake the callers that wait for its result or read its outputs.
 
         The commit need not be durable yet: the replies to those callers are held back until the commit is durable.
-        If the commit leaves a task in the backlog, deactivate its key soon, once a held answer has been sent.
         """
-        if self.run.is_task and commit.record is not None and commit.record.ticket:
-            self._engine.deadlines.add(time.monotonic() + HOLD_SECONDS, Activation.end_if_idle, self._activation)
         if commit.record is not None and commit.record.ended is not None:
             if self.waiters is not None:
                 self.waiters.wake()
@@ -556,8 +537,7 @@ class Driver:
         assert self._attempts is not None, "the run is active"
         if (holder := self.run.record.holder) is not self._attempts.holder:
             self._attempts.use_holder(holder)
-        permit, self._permit = self._permit, None
-        self._attempts.start(action.step, action.replay.instance, action.entry, action.is_inherited, permit)
+        self._attempts.start(action.step, action.replay.instance, action.entry, action.is_inherited, None)
 
     def _interrupt_attempt(self, action: actions.AbandonAttempt | actions.StopAttempt) -> None:
         if (

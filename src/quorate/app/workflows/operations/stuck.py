@@ -30,7 +30,7 @@ async def count_stuck_runs(table: Table, runtime: Runtime) -> dict[str, WorkCoun
     began = time.monotonic()
 
     async def count(workflow: str) -> WorkCount | str:
-        # A search waits for an index that is not complete. Those waits must not add up over a thousand tasks.
+        # A search waits for an index that is not complete. Those waits must not add up over a thousand workflows.
         if time.monotonic() - began >= READY_SECONDS or table.explain_no_host(workflow):
             builds = watched_builds(table, workflow)
             if builds is None or "by_status" not in builds.select("complete"):

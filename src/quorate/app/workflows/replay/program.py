@@ -157,11 +157,6 @@ class Program:
             if inspect.isfunction(member) and (policy := getattr(member, POLICY, None)) and policy.transaction
         ]
         """For each step with ``transaction=``: how error messages name the step, and the options of its transaction."""
-        self.is_transaction: Final = bool(self.task and self.transactions)
-        """Whether this workflow is an ``@app.task`` with ``transaction=``.
-
-        Once its SQL has committed, such a run completes even if it has been canceled.
-        """
         self._members = members
         self._modules = {base.__module__ for base in cls.__mro__ if not base.__module__.startswith(_FRAMEWORK_MODULES)}
         self.methods: Final[dict[Callable[..., Any], Method]] = {}
@@ -252,8 +247,6 @@ class Program:
         try:
             if value.__class__ is type and type in SCALARS:
                 return self.extensions.codec.encode(value)
-            if value.__class__ is msgspec.Raw and self.task:  # a result that Replay.encoded_step() left encoded
-                return bytes(value)
             data, mismatch = self.extensions.checks.encode_state(value, type, is_received, strictness)
         except ENCODING_ERRORS as error:
             raise InvalidArgument(f"{role} of {self.name} cannot be encoded: {error}") from None

@@ -28,7 +28,7 @@ import msgspec
 from quorate import errors
 from quorate.app.calling.reference import Calls, Reference
 from quorate.app.core._core import BaseReplay, target_of
-from quorate.app.core.records.runs import INPUT, Error, JournalEntry, Kind
+from quorate.app.core.records.runs import Error, JournalEntry, Kind
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.methods import Method
@@ -286,11 +286,6 @@ class Replay(BaseReplay):
         if self.can_cancel_bug():
             entry.value = msgspec.msgpack.encode(self._describe_progress())
         return entry
-
-    def begin_with(self, entries: Mapping[str, JournalEntry]) -> None:
-        """Start ``run()`` with a journal that has no outcome, and check its open entries against the code."""
-        for key in self.replay(entries[INPUT], entries):
-            raise AssertionError(f"{key} has an outcome")
 
     def replay(self, input: JournalEntry, entries: Mapping[str, JournalEntry], *, seen: int = -1) -> Iterator[str]:
         """Start ``run()``, and deliver the stored outcomes.
@@ -553,15 +548,14 @@ class Replay(BaseReplay):
 
     async def _end(self, ending: Ending) -> None:
         """End the other asyncio tasks, open steps and children, compensate after an error, and set ``ending``."""
-        is_cancelable = not self.program.is_transaction
-        has_returned = is_cancelable and ending.error is None and self._restart is None
+        has_returned = ending.error is None and self._restart is None
         # A cancel is "missed" if it has been requested, but run() has returned before the cancel was delivered.
         has_missed_cancel = (
             has_returned and self.must_not_complete is not None and not self._has_passed_this_point()
             and self.must_not_complete()
         )  # fmt: skip
         self.is_ending = True
-        if is_cancelable and self.is_canceled and (ending.error is None or self._restart is not None):
+        if self.is_canceled and (ending.error is None or self._restart is not None):
             self._warn_of_ignored_cancel("restarts" if self._restart else "returns", self.program.first_line)
         if is_cancel_pending(self._main):
             # If a canceled TaskGroup raises some other error instead of CancelledError, it cancels its parent task
@@ -715,18 +709,6 @@ class Replay(BaseReplay):
         self._executions = self._executions or Executions(self, self._record.incarnation)
         return self._executions.execute(start, follow, result)
 
-    def encoded_step(self, policy: Any) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine for the step of a task. Its result stays encoded, and so keeps the flags of secrets."""
-        step = self._prepare_step(policy, (), {})
-        method = step.method
-
-        def check(data: bytes) -> msgspec.Raw:
-            method.decode_result(data)
-            return msgspec.Raw(data)
-
-        step.decode = check
-        return self._await(self._number(step))
-
     def result(self, reference: Reference, seconds: float | None, decode: Callable[[bytes], Any]) -> Any:
         """Return the coroutine that waits for the outcome of another run."""
         return self._children.result(reference, seconds, decode)
@@ -804,7 +786,7 @@ class Replay(BaseReplay):
             )
         if not isinstance(cancel, errors.Canceled):
             cancel_at_next_await(self.loop, cancel, count, self._has_left_run)
-        elif not self.program.is_transaction:
+        else:
             self._postponed_cancel = cancel
             repeat_cancel(self.loop, cancel)
         return result
