@@ -20,6 +20,7 @@ import msgspec
 from quorate.app.common.entropy import random_bits
 from quorate.app.common.transient import is_transient
 from quorate.app.core._core import BaseKeyState, Batch, Changes, TooLarge, Window, encode_head
+from quorate.app.core.records.call_id import CallOrigin
 from quorate.app.core.records.head import EMPTY, Head, Result, decode_head
 from quorate.app.core.records.rows import BUNDLE
 from quorate.app.core.records.slots import SlotId
@@ -65,6 +66,8 @@ class Storage:
     window: Window = field(default_factory=Window)
     resting: dict[str, Callable[[], None]] = field(default_factory=dict)
     """The callback that wakes the expiry scan, for each component whose slots are all compact."""
+    ask_task: Callable[[CallOrigin], Awaitable[bool] | None] = lambda origin: None
+    """For ``origins.py``: whether a task may repeat a request, or None if the origin is not a task."""
 
     def note_change(self, component: str) -> None:
         """Wake the expiry scan, because a slot is new here or has changed since the last round."""

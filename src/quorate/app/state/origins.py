@@ -32,6 +32,8 @@ def next_look(since: float, now: float) -> float:
 
 async def may_repeat(storage: Storage, origin: CallOrigin) -> bool:
     """Return whether the code of a step or of a message may run again."""
+    if (answer := storage.ask_task(origin)) is not None:
+        return await answer
     address = storage.locate(Address(origin.component, origin.slot, origin.key))
     if origin.incarnation:
         return await _may_repeat_step(storage, address, origin)

@@ -297,10 +297,11 @@ class Task[**P, R]:
 
     def _begin_enqueuing(
         self, prepare: Callable[..., tuple[str, Any]], options: dict[str, Any] | None = None,
-        timeout: Duration = CALL_TIMEOUT,
+        timeout: Duration = CALL_TIMEOUT, has_own_id: bool = False,
     ) -> Enqueuing:  # fmt: skip
         checked = start_options(**options or {}) if options or current.get() else _NO_OPTIONS
-        return Enqueuing(self._enqueuer, self.workflow.__quorate__, checked, timeout, prepare)
+        has_random_id = not has_own_id and is_id_random(current.get())
+        return Enqueuing(self._enqueuer, self.workflow.__quorate__, checked, timeout, prepare, has_random_id)
 
     def _prepare_new_run(self, /, *arguments: Any, **named: Any) -> tuple[str, Any]:
         """Return a new id, and the input for these arguments."""
@@ -480,7 +481,7 @@ class TaskHandle[**P, R]:
         return await self._begin_enqueuing_many().astore_many(items)
 
     def _begin_enqueuing(self) -> Enqueuing:
-        return self._task._begin_enqueuing(self._prepare_run, self._options, self._timeout)
+        return self._task._begin_enqueuing(self._prepare_run, self._options, self._timeout, self._has_own_id)
 
     def _begin_enqueuing_many(self) -> Enqueuing:
         if self._has_own_id:

@@ -10,7 +10,7 @@ from quorate.app.core.records.runs import END, INPUT, VERSION, AttemptToken, Jou
 from quorate.app.tasks.row import State, TaskRow
 from quorate.app.workflows.journal.records import Journal, WorkflowStatus
 
-__all__ = ["attempts_of", "journal_of", "outcome_of", "record_of", "status_of"]
+__all__ = ["attempts_of", "journal_of", "may_attempt_again", "outcome_of", "record_of", "status_of"]
 
 REASON_LENGTH_MAX: Final = 500
 _STAGES: Final[dict[State, Stage]] = {
@@ -67,6 +67,13 @@ def attempts_of(row: TaskRow, step_key: str = "") -> dict[str, JournalEntry]:
     entry = row.entry or JournalEntry("step", row.task, claim.at, generation=row.generation)
     runner = AttemptToken(claim.worker, 0, "", claim.process)
     return {step_key or _step_key(row): replace(entry, started=claim.at, until=None, runner=runner)}
+
+
+def may_attempt_again(row: TaskRow) -> bool:
+    """Return whether the task's function may run again under its present step id, if only after a ``resume()``."""
+    if row.is_erased or row.state == "completed" or (row.state == "canceled" and row.cancel != "parent"):
+        return False
+    return row.error is None or row.error.kind != "declared"
 
 
 def _step_key(row: TaskRow) -> str:

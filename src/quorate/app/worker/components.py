@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, final
+from collections.abc import Awaitable
+from typing import Any, Final, final
 
 from quorate.app.cleanup.expiry import ExpiryScan
 from quorate.app.cleanup.sweeps import Sweeps
 from quorate.app.core._core import Deadlines
+from quorate.app.core.records.call_id import CallOrigin
 from quorate.app.core.records.slots import SlotId
+from quorate.app.core.records.tasks import TASK
 from quorate.app.database.sources import SourceReader
 from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.inbox import Inbox
@@ -32,15 +35,15 @@ from quorate.app.state.key import Storage
 from quorate.app.stats.problems import Problems
 from quorate.app.stats.sentry import SentryScopes, uses_sentry
 from quorate.app.stores.binding import Binding
+from quorate.app.tasks.editor import RowEditor
+from quorate.app.tasks.engine import TaskEngine
 from quorate.app.tasks.parents import ParentMail
 from quorate.app.tasks.service.component import ServiceParts
 from quorate.app.tasks.service.server import TaskService
 from quorate.app.tasks.service.waiting import EndWaiters
 from quorate.app.tasks.stand_ins import DefinitionsWithStandIns
+from quorate.app.tasks.view import may_attempt_again
 from quorate.app.worker.setup import WorkerSetup
-
-if TYPE_CHECKING:
-    from quorate.app.tasks.engine import TaskEngine
 
 __all__ = ["WorkerComponents"]
 
@@ -65,6 +68,8 @@ class WorkerComponents:
 
         expiries = {name: one.expire for name, one in definitions.items() if one.expire is not None}
         state = Storage(binding.store, clock, table.locate, expiries)
+        state.ask_task = self._ask_task
+        self._task_rows: RowEditor | None = None
         self.dispatcher: Final = Dispatcher(environment, setup.watcher, state.window)
         self.poison: Final = PoisonDetector(environment, table, lambda: self.host.is_alive())
         source_reader = SourceReader(setup.app._declarer, setup.client, table, setup.caller, state)
@@ -87,6 +92,15 @@ class WorkerComponents:
         owned = self.host.owned.get(slot_id)
         return owned is not None and owned.state.is_taken and not owned.closing and self.host.is_alive()
 
+    def _ask_task(self, origin: CallOrigin) -> Awaitable[bool] | None:
+        async def may_repeat() -> bool:
+            if self._task_rows is None:  # only other workers declare tasks, and this one cannot tell
+                return True
+            stored = await self._task_rows.get((origin.component, origin.key.decode()))
+            return stored is not None and stored.row.incarnation == origin.incarnation and may_attempt_again(stored.row)
+
+        return may_repeat() if self._setup.watcher.table.declarations.get(origin.component) == TASK else None
+
     def check(self) -> None:
         """Find the resources of each component. Raises ConfigError if one is missing, or a type cannot be used."""
         for definition in self._setup.definitions.values():
@@ -101,6 +115,7 @@ class WorkerComponents:
     def serve_tasks(self, engine: TaskEngine) -> ParentMail:
         """Answer the requests to tasks from their rows, and send the outcomes of tasks to their parents."""
         setup, environment, editor = self._setup, self.host.environment, engine.editor
+        self._task_rows = editor
         mail = ParentMail(editor, setup.caller, setup.client, setup.watcher.table, self.tasks)
         waiters = EndWaiters(editor, setup.watcher.table, environment.deadlines, setup.get_name)
         engine.hints.listeners.append(waiters.note_hint)

@@ -73,6 +73,9 @@ class Probe(Protocol):
     async def around(self, activation: Activation, step: Step, proceed: Callable[[], Awaitable[Any]]) -> Any:
         """Wrap one attempt of a step or call, which ``proceed()`` performs. Raise RetryAfter to have it repeated."""
 
+    async def around_leased(self, task: str, id: str, step: Step, proceed: Callable[[], Awaitable[Any]]) -> Any:
+        """Like :meth:`around`, for an attempt at a task, which has no activation."""
+
 
 class Driver:
     """Drives the state machine of one run, for as long as the run's key is active."""
