@@ -106,14 +106,14 @@ def test_names_of_databases_are_checked():
 async def test_enqueue_in_a_transaction_advises_send(open_till):
     async with open_till() as till:
 
-        @till.app.task(transaction=till.database, retry=q.Retry(attempts=1), slots=1)
+        @till.app.task(transaction=till.database, retry=q.Retry(attempts=1))
         def book(connection) -> None:
             book.enqueue()
 
         async with till.run() as rig:
             with pytest.raises(q.StepFailed, match=r"ConfigError: .* write `DATABASE.send\(connection, book.start"):
                 await book.execute()
-            assert await rig.running.client.count(prefix="incoming/") == 0
+            assert (await rig.running.tasks.store.count(0.0))["book"].by_state == {"failed": 1}
 
 
 @in_event_loop
@@ -278,7 +278,7 @@ async def test_start_needs_a_message_only_beside_other_rows_for_its_run(open_til
         )
         await rig.settle()
         assert (await till.double.at("a").result(), await till.Checkout.at("b").result()) == (2, 5)
-        assert (stored, (await late.status()).status, await till.count()) == ([b"late"] * 2, "canceled", 0)
+        assert (stored, (await late.status()).status, await till.count()) == ([b"late"], "canceled", 0)
 
 
 @in_event_loop

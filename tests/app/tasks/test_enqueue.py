@@ -6,7 +6,6 @@ import os
 import threading
 import tracemalloc
 
-import msgspec
 import pytest
 
 import quorate
@@ -25,22 +24,16 @@ from quorate import (
     Unreachable,
 )
 from quorate.api.core import Core
-from quorate.app.admin.connection import open_admin
-from quorate.app.admin.status import read_health
-from quorate.app.tasks.intake import enqueuing, headroom, relay, shared_writes, turns
-from quorate.app.tasks.intake.rows import INCOMING, IncomingRow
+from quorate.app.tasks.intake import enqueuing, shared_writes
+from quorate.app.tasks.stores.keys import KeyTaskStore
 from quorate.client.flow import Pause
 from quorate.testing import run_app
 
 
-async def count_rows(client):
-    return await client.count(prefix=b".quorate/app/shop/" + INCOMING)
-
-
-async def set_aside(running):
-    """Return the messages that the relay has set aside."""
-    rows = await running.store.entries(relay.RELAY, "failed", None, None, 100)
-    return [msgspec.msgpack.decode(row.value) for row in rows]
+async def count_rows(client, app="shop"):
+    """Count the open and failed tasks in the keys of an app."""
+    counts = await KeyTaskStore(client.namespace(f".quorate/app/{app}/")).count(0.0)
+    return sum(count for task in counts.values() for count in task.by_state.values())
 
 
 def names(count):
@@ -86,10 +79,9 @@ async def count_stages(shop):
 
 @pytest.mark.portable
 @in_event_loop
-async def test_running_workers_add_the_relay_at_the_first_enqueue():
+async def test_enqueue_works_in_the_loop_and_in_threads_of_a_worker():
     shop = Shop()
     async with run_app(shop.app, workers=2, store=os.environ.get("QUORATE_APP_STORE", "cluster")) as rig:
-        assert relay.RELAY not in rig.running.watcher.table.declarations
         await shop.work.aenqueue("loop")
         await asyncio.to_thread(shop.work.enqueue, "thread")
         shop.work.enqueue("blocking the loop")
@@ -101,17 +93,6 @@ async def test_running_workers_add_the_relay_at_the_first_enqueue():
         await rig.settle()
         assert sorted(shop.begun) == ["async item", "blocking the loop", "list item", "loop", "thread"]
         assert await count_rows(rig.client) == 0
-
-
-@in_event_loop
-async def test_idle_relay_is_woken_by_a_new_row_and_reads_nothing_until_then():
-    shop = Shop()
-    async with run_app(shop.app) as rig:
-        await shop.work.aenqueue("a")
-        await rig.settle()
-        assert await rig.running.incoming.relays[relay.RELAY]._relay_one_round() == (float("inf"), True)
-        await shop.work.aenqueue("b")
-        await until(lambda: shop.begun, ["a", "b"])
 
 
 @in_event_loop
@@ -132,76 +113,77 @@ async def test_options_count_from_the_enqueue():
         assert shop.begun == ["a", "b", "late"]
 
 
+@pytest.mark.portable
+@pytest.mark.parametrize("timeout", [{}, {"timeout": PATIENCE}])  # the worker's editor, and the client
 @in_event_loop
-async def test_taken_id_starts_nothing_and_other_arguments_are_set_aside():
+async def test_taken_id_starts_nothing_and_other_arguments_are_refused(timeout):
     shop = Shop()
     async with run_app(shop.app) as rig:
-        for name in ("a", "a", "other"):
-            await shop.work.at("id").aenqueue(name)
+        for _ in range(2):
+            await shop.work.at("id", **timeout).aenqueue("a")
+        with pytest.raises(InvalidArgument, match=r"work 'id' was started with another input \(.*name differs"):
+            await shop.work.at("id", **timeout).aenqueue("other")
         await rig.settle()
-        [message] = await set_aside(rig.running)
-        assert (shop.begun, "was started with another input" in str(message)) == (["a"], True)
+        assert shop.begun == ["a"]
+
+
+@pytest.mark.parametrize("timeout", [{}, {"timeout": PATIENCE}])
+@in_event_loop
+async def test_id_of_an_erased_run_is_free_although_its_remnant_is_stored(timeout):
+    shop = Shop(retention=0)
+    async with run_app(shop.app) as rig:
+        await shop.work.at("id").start("first")
+        await rig.clock.advance(1)
+        assert (await rig.running.tasks.editor.get(("work", "id"))).row.is_erased
+        await shop.work.at("id", **timeout).aenqueue("second")
+        await rig.settle()
+        assert shop.begun == ["first", "second"]
 
 
 @in_event_loop
-async def test_tasks_take_turns_and_an_unknown_one_holds_up_only_its_own_rows(monkeypatch):
-    monkeypatch.setattr(turns, "PAGE_ROWS", 16)
-    shop, newer, order = Shop(), Shop(), []
+async def test_only_ids_that_nobody_relies_on_count_as_random():
+    shop = Shop()
+
+    @shop.app.task
+    async def parent() -> str:
+        return await shop.work.aenqueue("derived")
+
+    async with run_app(shop.app) as rig:
+        ids = [await task.aenqueue("a") for task in (shop.work, shop.work.at(priority=1), shop.work.at("chosen"))]
+        ids.append(await parent.execute())
+        rows = await rig.running.tasks.store.get([("work", id) for id in ids])
+        assert [stored.row.has_random_id for stored in rows] == [True, True, False, False]
+
+
+@in_event_loop
+async def test_task_exists_at_once_behind_a_backlog():
+    shop = Shop()
+    async with run_app(shop.app):
+        await shop.queue.pause()
+        await shop.work.aenqueue_many((name,) for name in names(3000))
+        unwanted, urgent = shop.work.at(await shop.work.aenqueue("unwanted")), shop.work.at(priority=1)
+        await urgent.aenqueue("urgent")
+        await unwanted.cancel()
+        with pytest.raises(q.Canceled):
+            await unwanted.result(timeout=PATIENCE)
+        with pytest.raises(q.NoSuchRun):
+            await shop.work.at("unknown").status()
+        await shop.queue.resume()
+        assert (await urgent.result(timeout=PATIENCE), shop.begun[0]) == ("urgent", "urgent")
+
+
+@in_event_loop
+async def test_task_that_no_worker_declares_waits_and_holds_up_no_others():
+    shop, newer = Shop(), Shop()
     added = newer.app.task(queue=newer.queue, name="added")(newer.work.function)
-    decode = relay._decode
-    monkeypatch.setattr(relay, "_decode", lambda row: order.append(row.key) or decode(row))
     async with quorate.aio.local() as client:
         async with newer.app.connect(client):
-            for task, count in (added, 40), (newer.other, 100), (newer.work, 1):
-                await task.aenqueue_many((name,) for name in names(count))
-        async with shop.app.run(client) as running, open_admin(client, "shop") as admin:
-            await until(lambda: len(shop.begun), 101)
-            assert list(running.incoming.relays[relay.RELAY]._obstacles) == ["added"]
-            assert [key.split(b"/")[1] for key in order].index(b"work") <= 16
-            await until(lambda: count_rows(client), 40)
-            await until(lambda: read_backlog(admin), [(relay.RELAY, 40, True)])
+            await added.aenqueue_many((name,) for name in names(40))
+            await newer.work.aenqueue("known")
+        async with shop.app.run(client):
+            await until(lambda: shop.begun, ["known"])
             async with newer.app.run(client):
                 await until(lambda: sorted(newer.begun), names(40))
-
-
-@in_event_loop
-async def test_relay_starts_a_task_that_only_another_worker_declares():
-    older, newer = Shop(), Shop()
-    added = newer.app.task(queue=newer.queue, name="added", where=["canary"])(newer.work.function)
-    async with quorate.aio.local() as client, older.app.run(client) as old_worker:
-        await older.work.at(await older.work.aenqueue("first")).result(missing="wait", timeout=PATIENCE)
-        # A dedicated worker takes Quorate's own components only while no other worker can.
-        async with newer.app.run(client, labels=["canary"], dedicated=True):
-            assert await added.at(await added.aenqueue("new")).result(missing="wait", timeout=PATIENCE) == "new"
-            assert old_worker.incoming.relays
-
-
-async def read_backlog(admin):
-    piles = (await read_health(admin, 60.0))["backlog"] or ()
-    return [(pile["component"], pile["count"], pile["age"] > 0) for pile in piles]
-
-
-@in_event_loop
-async def test_row_can_only_start_a_declared_task():
-    shop, calls = Shop(), []
-
-    @shop.app.sharded(slots=1)
-    class Account(q.Component[str]):
-        @q.call(idempotent=True)
-        async def start(self, text: str) -> None:
-            calls.append(text)
-
-    def row(id="a", version=1):
-        return msgspec.msgpack.encode(IncomingRow(version, id, msgspec.msgpack.encode(["x"]), None, b""))
-
-    rows = {"Account/1": row(), "os.system/1": row(), "no slash": b"", "work/1": b"\xc1", "work/2": row(id="")}
-    rows |= {"work/3": row(version=2), "work/4": row()}
-    async with run_app(shop.app) as rig:
-        await rig.running.client.put_many({INCOMING + name.encode(): value for name, value in rows.items()})
-        await shop.work.aenqueue("good")
-        await rig.settle()
-        assert (calls, shop.begun, await count_rows(rig.client)) == ([], ["good"], 3)
-        assert len(await set_aside(rig.running)) == 4
 
 
 @in_event_loop
@@ -218,7 +200,7 @@ async def test_retry_of_a_task_enqueues_nothing_twice():
     async with run_app(shop.app) as rig:
         await parent.aenqueue()
         await rig.clock.advance(10)
-        assert (sorted(shop.begun), ids[0], await set_aside(rig.running)) == (["a", "a", "b", "c", "c"], ids[1], [])
+        assert (sorted(shop.begun), ids[0]) == (["a", "a", "b", "c", "c"], ids[1])
 
 
 @in_event_loop
@@ -328,7 +310,7 @@ async def test_full_store_refuses_and_the_error_says_how_many_are_stored():
         await client.set_limits(keys=1500)
         with pytest.raises(LimitExceeded, match="tasks are stored, and no others") as refusal:
             await shop.work.aenqueue_many((name,) for name in names(3000))
-        assert 1000 < refusal.value.stored == await count_rows(client)
+        assert 300 < refusal.value.stored == await count_rows(client)
 
 
 @pytest.mark.parametrize("has_run", [False, True])
@@ -339,7 +321,7 @@ async def test_store_that_enqueue_has_filled_drains(has_run):
         if has_run:
             async with shop.app.run(client):
                 pass
-        await client.set_limits(keys=700)
+        await client.set_limits(keys=2000)
         async with shop.app.connect(client):
             with pytest.raises(LimitExceeded):
                 await shop.work.aenqueue_many((name,) for name in names(3000))
@@ -350,28 +332,6 @@ async def test_store_that_enqueue_has_filled_drains(has_run):
         async with shop.app.run(client):
             await until(lambda: len(shop.begun), count)
         assert len(set(shop.begun) - {"single"}) > 300
-
-
-@in_event_loop
-async def test_relayed_starts_leave_half_of_the_reserve_to_the_workers(monkeypatch):
-    monkeypatch.setattr(headroom, "RELAYED_ROOM_MIN", dict.fromkeys(headroom.RELAYED_ROOM_MIN, 0))
-    shop, refusals, find_exceeded = Shop(), [], headroom.Headroom._find_exceeded
-
-    def note_refusal(self, *, is_relayed):
-        if (limit := find_exceeded(self, is_relayed=is_relayed)) and is_relayed:
-            refusals.append(limit)
-        return limit
-
-    monkeypatch.setattr(headroom.Headroom, "_find_exceeded", note_refusal)
-    async with quorate.aio.local() as client:
-        async with shop.app.connect(client):
-            await shop.work.aenqueue_many((name,) for name in names(40))
-        await client.set_limits(keys=10)
-        async with shop.app.run(client):
-            await until(lambda: len(refusals) >= 40)
-            assert shop.begun == []
-            await client.set_limits(keys=10_000)
-            await until(lambda: sorted(shop.begun), names(40))
 
 
 @pytest.mark.parametrize("failure", [RequestTimeout, NoQuorum])
@@ -403,7 +363,7 @@ async def test_concurrent_calls_share_a_transaction_and_each_gets_its_own_outcom
     shop, sizes, transact = Shop(), [], Core.transact
 
     def note(core, conditions, puts, *others):
-        sizes.append(len(puts))
+        sizes.append(len(conditions) - 1)
         yield Pause(0.0)  # an embedded node may answer before the next call begins
         result = yield from transact(core, conditions, puts, *others)
         if not is_answered:
@@ -418,7 +378,7 @@ async def test_concurrent_calls_share_a_transaction_and_each_gets_its_own_outcom
         calls.pop().cancel()
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
         assert [outcome if is_answered else outcome.id for outcome in outcomes] == names(39)
-        assert (sizes, await count_rows(client), shared_writes._by_client) == ([1, 32, 7], 41, {})
+        assert (sizes, await count_rows(client), shared_writes._by_target) == ([1, 32, 7], 41, {})
 
 
 @in_event_loop

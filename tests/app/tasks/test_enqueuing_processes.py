@@ -18,6 +18,7 @@ from app.tasks.test_enqueue import environment_url
 from app.test_web_servers import serve
 from cli.running import invoke
 from quorate.api.sharing import socket_path
+from quorate.app.tasks.stores.keys_layout import layout_of
 
 __all__ = ["environment_url"]
 
@@ -47,9 +48,8 @@ def sent(monkeypatch):
 
 
 async def work_off(target, sent, expected):
-    async with app.run(target) as running:
+    async with app.run(target):
         await until(lambda: sorted(sent), sorted(expected))
-        await until(lambda: running.client.count(prefix="incoming/"), 0)
 
 
 @in_event_loop
@@ -102,7 +102,7 @@ def test_grant_needs_the_right_to_write_the_rows(tmp_path, monkeypatch):
             monkeypatch.setenv("QUORATE_URL", f"quorate://{node.address}?secret={tmp_path / grant}")
             errors.append(subprocess.run(program, cwd=APPS, capture_output=True, text=True, check=False).stderr)
         assert ("AccessDenied" in errors[0], errors[1]) == (True, "")
-        assert node.client().count(prefix=f"{prefix}incoming/") == 1
+        assert node.client().count(prefix=layout_of(prefix.encode()).ids) == 1
 
 
 @pytest.mark.parametrize(

@@ -31,6 +31,7 @@ def fail_writes(app, errors):
         writes.append(rows)
         if (error := next(errors, None)) is not None:
             raise error
+        return ()
 
     app._enqueuer.substitute = types.SimpleNamespace(store=store)
     return writes
