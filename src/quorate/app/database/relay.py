@@ -400,7 +400,7 @@ class OutboxRelay(Relay):
             first_rows = {}
         starts = [row for (task, id), row in first_rows.items() if row.start and id not in receivers.get(task, ())]
         if moved := await self._mover.move(starts):
-            await self._commit(list(moved), [], is_sending=True)
+            await self._settle_started(list(moved))
         return [row for row in rows if row.id not in moved]
 
     def _delete_and_select_rows(self, to_delete: list[RowId], selection: RowSelection) -> Script[dict[RowId, bytes]]:

@@ -1,9 +1,10 @@
 """The base class of the singletons that turn rows from outside the app's store into runs and messages, exactly once.
 
-Such a *relay* has one source of rows: the outbox table of a database, or the tasks that were enqueued. It works in
+Such a *relay* has one source of rows, the outbox table of a database. It works in
 *rounds*. Each round deletes the rows that the previous one has settled, and reads the next rows:
 
-* A start goes straight to the owner of its run; see ``row_starts.py``. Its row is settled when the run is durable.
+* The start of a workflow goes straight to the owner of its run; see ``row_starts.py``. That of a task becomes its row;
+  see ``database/mover.py``. The outbox's row is settled when the run is durable.
 * Any other row becomes an ordinary message, and so does a start that has not succeeded at once. The message is stored
   in the same commit as the row's id. So after any crash, a row either has no message, or is listed in the relay's state
   and is deleted before anything is read.
@@ -78,8 +79,6 @@ class Relay(Component[None]):
     """A subclass calls :meth:`_start` when it is activated, and implements :meth:`_relay_one_round`."""
 
     _activation: Activation = None  # type: ignore[assignment]
-    _may_use_reserve = False
-    """Whether a round may commit in a full store, because deleting its rows makes room there."""
 
     def _start(self, name: str, relays: dict[str, Any], outbox: Outbox, rows_shown: str) -> None:
         """Begin the rounds. This instance is ``relays[name]`` until it stops. ``rows_shown`` is for messages."""
@@ -267,7 +266,7 @@ class Relay(Component[None]):
             raise Moved("another instance of the relay may have taken these rows")
         state = RelayState([*self._undeleted, *row_ids], is_sending)
         changes = Changes(schema=1, value=(value := (msgspec.Raw(state.encode()),)))
-        changes.advances_task = self._may_use_reserve or not rows
+        changes.advances_task = not rows
         messages = [self._message_to_store(row) for row in rows]
         for message in messages:
             if message.error:

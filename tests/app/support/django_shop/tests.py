@@ -5,7 +5,6 @@ import asyncio
 import concurrent.futures
 import contextlib
 import datetime
-import functools
 import gc
 import logging
 import os
@@ -29,14 +28,14 @@ from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_
 import quorate.app as q
 from quorate.app.database import tables
 from quorate.app.delivery.outbox import Outbox
-from quorate.app.django import database, url
+from quorate.app.django import url
 from quorate.app.django.calls import TaskCaller
 from quorate.app.django.management.commands import quorate_worker
 from quorate.app.django.models import WaitingRow
 from quorate.app.django.project import find_configured_app
 from quorate.app.django.results import Enqueued
 from quorate.app.model.context import current
-from quorate.app.stores.cluster import ClusterStore
+from quorate.app.tasks.execution.executor import Execution
 from quorate.app.tasks.processes import ProcessDied
 from quorate.cli.commands.app.run import run
 from quorate.cli.commands.app.workers import apply_options
@@ -85,21 +84,6 @@ def hear_ends(test):
     return heard
 
 
-def count_writes(rig, send):
-    """Return the number of rows in each commit of the task that ``send`` starts. All tasks share the relay."""
-    commit, rows = ClusterStore.commit, []
-
-    def count(store, changes):
-        if changes.address.component in ("add", "queue-default"):
-            rows.append((changes.head is not None) + len(changes.entries))
-        return commit(store, changes)
-
-    with mock.patch.object(ClusterStore, "commit", count):
-        send()
-        rig.advance(120)
-    return rows
-
-
 def until(condition):
     deadline = time.monotonic() + 60
     while not condition():
@@ -144,7 +128,7 @@ class Tasks(TransactionTestCase):
             await asyncio.to_thread(release.wait, 60)
             return await deliver(*arguments)
 
-        as_messages = mock.patch("quorate.app.delivery.relay.Relay._find_direct_starts", lambda _, rows: ([], rows))
+        as_messages = mock.patch("quorate.app.database.mover.OutboxMover._row_of", lambda *_: None)
         with as_messages, mock.patch.object(Outbox, "attempt", deliver_later), worker() as rig:
             result = tasks.add.enqueue(1, 2)
             until(lambda: not WaitingRow.objects.exists())
@@ -348,31 +332,30 @@ class Tasks(TransactionTestCase):
         self.assertEqual((event["tags"]["task"], event["extra"]["run_id"]), ("shop.tasks.fail", result.id))
         self.assertEqual(event["exception"]["values"][-1]["stacktrace"]["frames"][-1]["function"], "fail")
 
-    def test_successful_task_has_the_commits_and_rows_of_an_ordinary_one(self):
-        app = q.App("ordinary")
-        outbox = database(app)
-
-        @app.task(queue=app.queue("default"))
-        def add(a: int) -> int:
-            return a
-
-        for after in None, 60:  # a delayed task passes through the backlog
-            with run_app_sync(app) as rig:
-                ordinary = count_writes(rig, lambda: outbox.send_sync(connection, add.at(after=after).start, 1))  # noqa: B023
-            with worker() as rig:
-                task = tasks.add.using(run_after=after and q.now() + datetime.timedelta(seconds=after))
-                self.assertEqual(count_writes(rig, functools.partial(task.enqueue, 1)), ordinary)
-            self.assertGreaterEqual(len(ordinary), 2)
-
-    def test_output_lists_an_attempt_that_only_the_record_has(self):
-        queue = default_task_backend._task_app.queues["default"]
-
-        async def read(id):
-            return [(number, item.worker) async for number, item in queue.at(id).events(queue.attempts)]
-
-        result = tasks.add.enqueue(1)
+    def test_successful_task_is_written_once_after_its_claim(self):
+        states = []
         with worker() as rig:
-            self.assertEqual(rig.call(read(result.id)), [(1, "test")])
+            rig.aio.running.tasks.editor.listeners.append(lambda old, new: states.append(new.state))
+            result = tasks.add.enqueue(1)
+            rig.settle()
+            self.assertEqual((states, fresh(result).worker_ids), (["waiting", "completed"], ["test"]))
+
+    @with_options(retry=q.Retry(attempts=8, pause=0))
+    def test_history_keeps_the_latest_tracebacks_and_a_bounded_number_of_attempts(self):
+        with mock.patch("quorate.app.django.queues.ATTEMPTS_MAX", 6), worker() as rig:
+            result = tasks.fail.enqueue(100, 50_000 * "x")
+            rig.settle()
+            self.assertEqual([len(error.traceback) for error in fresh(result).errors], [100] * 3 + [32_000] * 3)
+
+    @with_options(concurrency=1)
+    def test_urgent_task_does_not_wait_for_a_burst(self):
+        tasks.gate.set()
+        with transaction.atomic():
+            for number in range(200):
+                tasks.hold.enqueue(number)
+            tasks.hold.using(priority=1).enqueue("urgent")
+        with mock.patch("quorate.app.database.selection.PAGE_ROWS", 8), worker():
+            self.assertEqual((tasks.started[0], len(tasks.started)), ("urgent", 201))
 
     def test_canceled_task_has_failed(self):
         with worker() as rig:
@@ -393,7 +376,6 @@ class Tasks(TransactionTestCase):
             mail = tasks.add.using(queue_name="mail").enqueue(1)
             until(lambda: fresh(mail).is_finished)
             until(lambda: rig.call(default_task_backend.app.queues["default"].status()).waiting == 4)
-            until(lambda: rig.aio.running.queues.is_idle)
             self.assertEqual({fresh(result).status for result in waiting}, {"READY"})
             tasks.gate.set()
             rig.settle()
@@ -486,21 +468,24 @@ class Tasks(TransactionTestCase):
             rig.settle()
             self.assertEqual((tasks.add.get_result(id).return_value, tasks.add.get_result(id).attempts), (1, 1))
 
-    def test_worker_that_lacks_a_task_stores_the_result_of_another(self):
+    def test_worker_that_lacks_a_task_leaves_it_to_another(self):
         def find_task(path):
-            is_old = current.get() is not None and current.get().runtime.threads is old.runtime.threads
-            return None if is_old else sender.find_task(path)
+            return None if lacks_task and current.get() is None else sender.find_task(path)
 
-        sender = default_task_backend._task_app
+        def begin_attempt(execution, row):
+            nonlocal lacks_task
+            lacks_task = execution.worker_name == "test"
+            begin(execution, row)
+            lacks_task = False
+
+        sender, begin, lacks_task = default_task_backend._task_app, Execution._begin_attempt, False
         with (
             worker(workers=2) as rig,
             mock.patch.object(TaskCaller, "find_task", property(lambda _: find_task), create=True),
+            mock.patch.object(Execution, "_begin_attempt", begin_attempt),
         ):
-            old = rig.aio.workers[0]
-            old.queues._admission.allow(())  # it stores its share of the runs, and executes none
-            old.queues._admission.allow = lambda names: None
             results = [tasks.add.enqueue(number) for number in range(12)]
-            rig.settle()
+            rig.advance(600)
             self.assertEqual([fresh(result).return_value for result in results], list(range(12)))
 
 
