@@ -38,10 +38,6 @@ def open_databases(setup: WorkerSetup, components: WorkerComponents) -> Database
     return databases
 
 
-def open_incoming_tasks(setup: WorkerSetup, components: WorkerComponents) -> None:
-    """Do nothing. This goes together with its call in ``running.py``."""
-
-
 def open_movers(
     setup: WorkerSetup, components: WorkerComponents, editor: RowEditor, databases: Databases | None
 ) -> StagingMover | None:

@@ -128,7 +128,7 @@ class Tasks(TransactionTestCase):
             await asyncio.to_thread(release.wait, 60)
             return await deliver(*arguments)
 
-        as_messages = mock.patch("quorate.app.database.mover.OutboxMover._row_of", lambda *_: None)
+        as_messages = mock.patch("quorate.app.database.mover.OutboxMover._row_of", return_value=None)
         with as_messages, mock.patch.object(Outbox, "attempt", deliver_later), worker() as rig:
             result = tasks.add.enqueue(1, 2)
             until(lambda: not WaitingRow.objects.exists())
