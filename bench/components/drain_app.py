@@ -62,7 +62,7 @@ class Commands:
             claims = app.running.watcher.table.claims.get(component, {})
             return len({claim.worker for claim in claims.values()}) == WORKERS
 
-        while not all(map(is_shared, ("note", "Free", "Limited"))):
+        while not all(map(is_shared, ("Free", "Limited"))):
             await asyncio.sleep(0.05)
 
     async def enqueued(self, count: int) -> float:
