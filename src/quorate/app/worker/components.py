@@ -67,8 +67,7 @@ class WorkerComponents:
         environment = Environment(setup.runtime, self.tasks, deadlines, self.problems, epoch_offset=offset, used=used)
 
         expiries = {name: one.expire for name, one in definitions.items() if one.expire is not None}
-        state = Storage(binding.store, clock, table.locate, expiries)
-        state.ask_task = self._ask_task
+        state = Storage(binding.store, clock, table.locate, expiries, ask_task=self._ask_task)
         self._task_rows: RowEditor | None = None
         self.dispatcher: Final = Dispatcher(environment, setup.watcher, state.window)
         self.poison: Final = PoisonDetector(environment, table, lambda: self.host.is_alive())
