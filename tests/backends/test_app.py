@@ -69,7 +69,7 @@ def test_outage_repeats_no_task_even_if_its_commit_has_failed(service, monkeypat
         failed_commits[key.address.key.decode()] += 1
         fail(key, batch, cause)
 
-    @shop.task(queue=shop.queue("jobs", concurrency=8), slots=4)
+    @shop.task(queue=shop.queue("jobs", concurrency=8))
     async def work(number: int) -> int:
         attempts[number].append(q.run_id())
         if sum(map(len, attempts.values())) == 20:

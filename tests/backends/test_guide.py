@@ -47,7 +47,7 @@ async def test_health_gives_the_command_that_moves_a_crowded_state(deployments, 
     app, url = q.App("clinic"), f"{deployments.new(service, 'plain').url}?timeout={PATIENCE}"
     lab = app.queue("lab")
 
-    @app.task(queue=lab, slots=1)
+    @app.task(queue=lab)
     async def double(number: int) -> int:
         return 2 * number
 

@@ -311,7 +311,7 @@ def shop_with_a_backlog():
     app = q.App("shop")
     pdf = app.queue("pdf", behind=0)
 
-    @app.task(queue=pdf, slots=1)
+    @app.task(queue=pdf)
     async def render(order: int) -> None: ...
 
     return app, pdf, render

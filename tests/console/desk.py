@@ -25,7 +25,7 @@ def open_desk(url):
             await self.close.wait(timeout=3600)
             return text
 
-    @app.task(queue=mail, slots=2)
+    @app.task(queue=mail)
     async def letter(to: str) -> None: ...
 
     @app.sharded(slots=2)

@@ -24,7 +24,7 @@ def test_link_opens_the_only_app_and_otherwise_the_cluster(url):
         assert http.get("/?token=right").url == http.base_url
         for name, first_page in ("one", "app?app=one"), ("two", ""):
             app = q.App(name)
-            app.task(slots=1)(postpone)
+            app.task(postpone)
             with SyncRunning(lambda app=app: app.run(url)):
                 assert http.get("/?token=right").url == f"{http.base_url}{first_page}"
                 assert http.get("/").url == http.base_url
@@ -34,7 +34,7 @@ def test_link_opens_the_only_app_and_otherwise_the_cluster(url):
 def test_busy_queue_is_the_first_of_eleven_and_its_postponed_tasks_have_a_title(url):
     app = q.App("books")
     for letter in "abcdefghijk":
-        task = app.task(name=f"task_{letter}", queue=app.queue(f"queue_{letter}"), slots=1)(postpone)
+        task = app.task(name=f"task_{letter}", queue=app.queue(f"queue_{letter}"))(postpone)
     with SyncRunning(lambda: app.run(url)) as running, visit(url) as http:
         running.call(task.at("later", timeout=PATIENCE).start())
         until(lambda: "1 retrying task_k postponed by RetryAfter" in words(http.get("/app")))

@@ -30,7 +30,7 @@ async def work(name: str) -> None:
         file.write(f"{name} {q.step_id()}\n".encode())
 
 
-TASKS = {"kept": app.task(name="kept", slots=8)(work), "erased": app.task(name="erased", slots=8, retention=0)(work)}
+TASKS = {"kept": app.task(name="kept")(work), "erased": app.task(name="erased", retention=0)(work)}
 
 
 async def send(source, task, names, number, connection):

@@ -59,7 +59,7 @@ class Checkout(q.Workflow[None, None]):
         time.sleep(pause())
 
 
-@app.task(transaction=shop, retry=q.Retry(attempts=1), timeout=8, slots=8)
+@app.task(transaction=shop, retry=q.Retry(attempts=1), timeout=8)
 async def charge(connection, id: str) -> None:
     """Has one attempt, so any fault in its commit leads to a last failure."""
     await write(connection, id, "charge")

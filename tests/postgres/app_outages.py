@@ -47,7 +47,7 @@ def create_bank():
         await connection.execute("INSERT INTO ledger VALUES ($1)", token)
         await database.send(connection, Account.at(ACCOUNTS[token % len(ACCOUNTS)]).add, token)
 
-    @app.task(name="book", transaction=database, retry=q.Retry(attempts=None, pause=0.1, pause_max=0.5), slots=4)
+    @app.task(name="book", transaction=database, retry=q.Retry(attempts=None, pause=0.1, pause_max=0.5))
     async def book(connection, token: int) -> None:
         await transfer(connection, token)
 

@@ -45,11 +45,11 @@ class Shop:
                 await go.wait()
             return name
 
-        @app.task(slots=4)
+        @app.task
         async def mail(name: str) -> str:
             return await attempt(name)
 
-        @app.task(slots=4, limit=app.limit("model", concurrency=1))
+        @app.task(limit=app.limit("model", concurrency=1))
         async def ask(name: str) -> str:
             return await attempt(name)
 
@@ -202,7 +202,7 @@ async def test_task_that_calls_a_component_waits_for_the_pause_and_is_not_repeat
     monkeypatch.setattr(TableWatcher, "replacement_seconds", 0.1)
     shop, calling, timeout = Shop(), [], DefaultTimeout(2)
 
-    @shop.app.task(slots=1, retry=q.Retry(attempts=1))
+    @shop.app.task(retry=q.Retry(attempts=1))
     async def pay(name: str) -> int:
         calling.append(name)
         return await shop.account(name, timeout).deposit(1)
@@ -295,7 +295,7 @@ async def test_planned_promotion_repeats_no_attempt(synchronous, url, is_alone, 
     store, shop = f"{synchronous.with_both_hosts(synchronous.primary.limited_url())}&max_lease={HOUR}", Shop()
     loop = asyncio.get_running_loop()
 
-    @shop.app.task(slots=1, concurrency=2)  # so that some attempts are not made by their owner
+    @shop.app.task(concurrency=2)  # so that some attempts are not made by their owner
     def render(name: str) -> str:
         shop.attempts[name] += 1
         asyncio.run_coroutine_threadsafe(shop.go.wait(), loop).result()

@@ -361,10 +361,10 @@ async def test_steps_leave_a_connection_of_the_pool_to_the_relay(driver, request
     app, begun, proceed = q.App("shop"), [], asyncio.Event()
     shop = app.database("shop")
 
-    @app.task(slots=1)
+    @app.task
     async def confirm() -> None: ...
 
-    @app.task(slots=1, transaction=shop)
+    @app.task(transaction=shop)
     async def book(connection) -> None:
         begun.append(True)
         await proceed.wait()

@@ -100,7 +100,7 @@ class Letter(pydantic.BaseModel):
 def test_generated_field_is_ignored_as_by_a_worker():
     app = q.App("letters")
 
-    @app.task(slots=1)
+    @app.task
     def post(name: Letter) -> None: ...
 
     with capture(app) as tasks:
@@ -152,7 +152,7 @@ def test_fork_does_not_lose_its_tasks_silently():
 
 def test_steps_of_a_worker_are_captured_and_children_of_a_run_are_not():
     app = q.App("mixed")
-    double = app.task(lambda number: 2 * number, name="double", slots=1)
+    double = app.task(lambda number: 2 * number, name="double")
 
     @app.workflow(slots=1)
     class Flow(q.Workflow[int, int]):

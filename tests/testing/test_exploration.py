@@ -146,7 +146,7 @@ async def test_attempts_of_a_plain_step_overlap_in_threads():
 async def test_fault_reaches_a_task_that_another_worker_executes(fault, executions, outcome):
     shop, trials = q.App("shop"), []
 
-    @shop.task(queue=shop.queue("jobs", concurrency=1), slots=1)
+    @shop.task(queue=shop.queue("jobs", concurrency=1))
     async def work(is_blocker: bool, log: list = q.resource(), release: asyncio.Event = q.resource()) -> None:
         await release.wait() if is_blocker else log.append("executed")
 
@@ -240,7 +240,7 @@ async def test_slow_move_does_not_use_up_the_timeout_of_its_step():
         await asyncio.sleep(0.05)
         yield {}
 
-    @slow.task(slots=1, timeout=0.02, retry=q.Retry(attempts=1))
+    @slow.task(timeout=0.02, retry=q.Retry(attempts=1))
     async def act() -> None: ...
 
     async def scenario(rig):
@@ -272,7 +272,7 @@ async def test_step_is_a_point_if_it_runs_while_its_worker_is_still_starting(mon
 async def test_start_of_a_child_has_the_name_that_the_code_uses():
     family = q.App("family")
 
-    @family.task(slots=1)
+    @family.task
     async def child() -> None: ...
 
     @family.workflow(slots=1)
@@ -291,7 +291,7 @@ async def test_transactional_step_commits_once_under_each_fault(tmp_path):
     shop = q.App("shop")
     database, numbers = shop.database("ledger"), itertools.count()
 
-    @shop.task(transaction=database, slots=1)
+    @shop.task(transaction=database)
     def book(connection: sqlalchemy.Connection) -> None:
         connection.exec_driver_sql("INSERT INTO bookings VALUES (1)")
 

@@ -215,7 +215,7 @@ class Account(q.Component[str]):
         self.ledger.keys[self.key, total] = self.key
 
 
-@generated.task(slots=1)
+@generated.task
 def book(name: str, ledger: Ledger = q.resource()) -> None:
     ledger.keys[q.step_id()] = name
 

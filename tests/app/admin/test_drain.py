@@ -23,7 +23,7 @@ def make_app():
     @app.daemon(per="worker")
     class Miller(q.Component[None]): ...
 
-    @app.task(queue=app.queue("fine"), slots=1)
+    @app.task(queue=app.queue("fine"))
     async def sift() -> None: ...
 
     return app

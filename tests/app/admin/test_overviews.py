@@ -57,7 +57,7 @@ def test_status_summarizes_the_slots_that_are_in_order(url, shell, capsys):
 def test_queues_give_the_same_advice_once(url, shell):
     app = q.App("prints")
     for name, labels in {"mail": [], "pdf": [], "scan": ["gpu"], "sms": []}.items():
-        app.task(name=name, queue=app.queue(name), slots=1, where=labels)(lambda: None)
+        app.task(name=name, queue=app.queue(name), where=labels)(lambda: None)
     with SyncRunning(lambda: app.run(url, labels=["gpu"])):
         pass
     assert shell.run("queues prints").stderr.splitlines()[:3] == [
@@ -117,7 +117,7 @@ async def test_each_group_of_failures_has_a_title_and_errors_come_first():
     app = q.App("shop")
     errors = [q.RetryAfter(3600), q.RetryAfter(1800), q.GiveUp(), OSError(), ValueError("\nin the second line")]
 
-    @app.task(slots=1, retry=q.Retry(pause=3600, pause_max=3600))
+    @app.task(retry=q.Retry(pause=3600, pause_max=3600))
     async def fail(number: int) -> None:
         raise errors[number]
 

@@ -25,7 +25,7 @@ class Shop:
             raise q.GiveUp("no such address") if order else OSError("try later")
 
         self.render = self.app.task(queue=self.pdf)(render)
-        self.mail = self.app.task(retry=q.Retry(pause=3600, pause_max=3600), slots=2)(mail)
+        self.mail = self.app.task(retry=q.Retry(pause=3600, pause_max=3600))(mail)
 
     def worker(self, name="w1", **options):
         return SyncRunning(lambda: self.app.run(self.url, name=name, store=self.store, stop_seconds=0.01, **options))

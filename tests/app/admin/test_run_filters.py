@@ -44,11 +44,11 @@ def declare():
         if what == "hang":
             await asyncio.Future()
 
-    @app.task(queue=mails, retry=q.Retry(pause=3600, pause_max=3600), slots=2)
+    @app.task(queue=mails, retry=q.Retry(pause=3600, pause_max=3600))
     async def mail(what: str, login: Login | None = None) -> None:
         await act(what)
 
-    @app.task(queue=prints, retry=q.Retry(attempts=1), slots=2)
+    @app.task(queue=prints, retry=q.Retry(attempts=1))
     async def letter(what: str) -> None:
         await act(what)
 
@@ -309,7 +309,7 @@ def test_cancel_waits_for_earlier_tasks(url, shell, tmp_path, monkeypatch, sourc
         yield {"shop": engine}
         engine.dispose()
 
-    @app.task(queue=app.queue("jobs"), slots=1)
+    @app.task(queue=app.queue("jobs"))
     async def job() -> None:
         pass
 

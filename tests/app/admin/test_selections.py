@@ -52,7 +52,7 @@ def test_age_counts_from_enqueue_for_every_source(url, store, shell, tmp_path, m
         yield {"shop": engine}
         engine.dispose()
 
-    @app.task(slots=1)
+    @app.task
     async def job() -> None: ...
 
     @app.workflow(slots=1)
@@ -152,13 +152,13 @@ def declare_mail(pause=1.0):
     app, errors = q.App("office"), {"a": "smtp is down", "b": "disk full"}
     queue = app.queue("mails")
 
-    @app.task(queue=queue, retry=q.Retry(attempts=1), slots=1)
+    @app.task(queue=queue, retry=q.Retry(attempts=1))
     async def send_smtp(id: str) -> None:
         if id not in errors:
             await asyncio.Future()
         raise OSError(errors[id])
 
-    @app.task(queue=queue, retry=q.Retry(attempts=None, pause=pause, pause_max=pause), slots=1)
+    @app.task(queue=queue, retry=q.Retry(attempts=None, pause=pause, pause_max=pause))
     async def poll() -> None:
         await queue.pause()
         raise OSError("no answer")
@@ -240,10 +240,10 @@ def declare_versions():
         async def run(self, seconds: int) -> None:
             await self.sleep(seconds)
 
-    new.task(slots=1)(kept)
+    new.task(kept)
     return SimpleNamespace(
-        old=old, new=new, Flow=Flow, kept=old.task(slots=1)(kept), gone=old.task(slots=1)(gone),
-        alone=old.task(slots=1, queue=old.queue("own"), retention=1)(alone),
+        old=old, new=new, Flow=Flow, kept=old.task(kept), gone=old.task(gone),
+        alone=old.task(queue=old.queue("own"), retention=1)(alone),
     )  # fmt: skip
 
 

@@ -36,7 +36,7 @@ def shop(monkeypatch):
             await gate.wait()
         return await proceed()
 
-    slow, quick = (app.task(double, name=name, slots=2) for name in ("slow", "quick"))
+    slow, quick = (app.task(double, name=name) for name in ("slow", "quick"))
     return types.SimpleNamespace(app=app, gate=gate, arrived=arrived, slow=slow, quick=quick)
 
 
@@ -99,7 +99,7 @@ async def test_executes_beyond_their_limit_are_paced_as_starts(shop):
 
 @in_event_loop
 async def test_starts_inside_a_step_are_paced(shop):
-    @shop.app.task(slots=1)
+    @shop.app.task
     async def fan_out() -> int:
         return len({run.id for run in await asyncio.gather(*burst(shop.slow.start))})
 

@@ -37,7 +37,7 @@ class Source(q.Component[str]):
         raise ValueError(threading.current_thread().name)
 
 
-@app.task(queue=queue, slots=1)
+@app.task(queue=queue)
 async def double(number: int) -> int:
     return 2 * number
 

@@ -37,7 +37,7 @@ async def until(condition: Callable[[], object]) -> None:
 def declare(app: q.App, kind: str, name: str, work: Callable[[], None]) -> Callable[[int], Awaitable[object]]:
     """Declare a plain function of some kind, and return what starts it under a number."""
     if kind == "step":
-        task = app.task(name=name, slots=2)(work)
+        task = app.task(name=name)(work)
         return lambda _: task.at(timeout=LONGEST_WAIT).start()
     if kind == "job":
         app.every(3600, name=name, overlap="allow")(work)
@@ -166,7 +166,7 @@ def test_workers_of_a_process_keep_their_slots_if_many_threads_begin_to_compute_
     app, idle, began, together = q.App("late"), q.App("idle"), [], threading.Barrier(64)
     declare_echo(idle)
 
-    @app.task(slots=2)
+    @app.task
     def compute() -> None:
         began.append(None)
         together.wait(LONGEST_WAIT)
@@ -190,7 +190,7 @@ def test_compiled_code_that_holds_the_gil_fails_with_advice(monkeypatch: pytest.
     monkeypatch.setattr(poison, "VERDICT_SECONDS", 0.0)
     app = q.App("holding")
 
-    @app.task(slots=1, retry=q.Retry(attempts=1))
+    @app.task(retry=q.Retry(attempts=1))
     def hold() -> None:
         ctypes.PyDLL(None).sleep(2)
 
@@ -237,12 +237,12 @@ def test_components_take_turns_and_the_wait_is_no_part_of_a_timeout(monkeypatch:
     monkeypatch.setattr("quorate.app.worker.runs.WorkerRuns._open_queues", lambda *_: None)
     app, order, may_end = q.App("turns"), [], threading.Event()
 
-    @app.task(slots=1)
+    @app.task
     def many() -> None:
         order.append("many")
         may_end.wait(LONGEST_WAIT)
 
-    @app.task(slots=1)
+    @app.task
     def one() -> None:
         order.append("one")
 
@@ -263,7 +263,7 @@ def test_thread_that_waits_for_quorate_does_not_count() -> None:
     app = q.App("nested")
     echo = declare_echo(app)
 
-    @app.task(slots=1)
+    @app.task
     def descend(depth: int) -> int:
         q.wait(echo.at(0).plain())
         return depth and 1 + q.wait(descend.execute(depth - 1))
@@ -278,7 +278,7 @@ def test_step_that_waits_for_its_transaction_does_not_count(tmp_path: Path, monk
     engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.sqlite3")
     shop.create_tables_sync(engine)
 
-    @app.task(slots=1, transaction=shop)
+    @app.task(transaction=shop)
     def book(connection: Any) -> None:
         may_end.wait(LONGEST_WAIT)
 
@@ -299,7 +299,7 @@ def test_step_that_waits_for_its_transaction_does_not_count(tmp_path: Path, monk
 def test_thread_that_outlives_its_time_limit_is_shown_until_it_returns(kind: str) -> None:
     app, may_end, has_begun = q.App("hanging"), threading.Event(), threading.Event()
 
-    @app.task(slots=1, timeout=0.05, retry=q.Retry(attempts=None, pause=0.01))
+    @app.task(timeout=0.05, retry=q.Retry(attempts=None, pause=0.01))
     def fetch() -> None:
         has_begun.set()
         may_end.wait(LONGEST_WAIT)

@@ -106,7 +106,7 @@ def test_workflows_components_and_plain_tasks_can_make_schedules():
         async def sign_up(self) -> None:
             await schedules.set(self.key, MINUTE, world.greet, self.key)
 
-    @app.task(slots=1)
+    @app.task
     def sign_up(name: str) -> list[str]:
         q.wait(schedules.set(name, MINUTE, world.greet, name))
         return [one.name for one in schedules.list()]

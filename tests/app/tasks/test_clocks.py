@@ -36,7 +36,7 @@ async def test_times_of_tasks_do_not_depend_on_one_wrong_clock(wrong, error):
     app, asked, done = q.App("clocks"), set(), set()
     queue = app.queue("jobs", concurrency=1)
 
-    @app.task(queue=queue, slots=6, retry=q.Retry(attempts=2, pause=0.1))
+    @app.task(queue=queue, retry=q.Retry(attempts=2, pause=0.1))
     async def work(name: str) -> None:
         if name not in asked:
             asked.add(name)

@@ -283,7 +283,7 @@ async def test_health_names_a_queue_that_is_paused_behind_or_without_a_worker():
     app = q.App("shop")
     pdf = app.queue("pdf", behind=0)
 
-    @app.task(queue=pdf, slots=1)
+    @app.task(queue=pdf)
     async def render(order: int) -> None: ...
 
     async with quorate.aio.local() as client, app.connect(client), open_admin(client, "shop") as admin:
@@ -310,7 +310,7 @@ async def test_health_names_a_queue_that_is_paused_behind_or_without_a_worker():
 async def test_health_names_all_frequent_errors():
     app = q.App("shop")
 
-    @app.task(slots=1, retry=q.Retry(attempts=1))
+    @app.task(retry=q.Retry(attempts=1))
     async def charge(order: int) -> None:
         if order == 0:
             raise ValueError("rare")

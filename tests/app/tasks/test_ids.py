@@ -68,7 +68,7 @@ class Office:
     def __init__(self):
         self.app = app = q.App("office")
 
-        @app.task(slots=2)
+        @app.task
         async def job() -> str:
             return "done"
 
@@ -80,7 +80,7 @@ class Office:
                 return "unknown" if "never started" in str(error) else "not resumable"
             return answer if request == "result" else (answer or await run.status()).status
 
-        @app.task(slots=1)
+        @app.task
         def ask_in_thread(request: str, id: str) -> str:
             return q.wait(ask(request, id))
 
@@ -95,7 +95,7 @@ class Office:
             async def ask(self, request: str, id: str) -> str:
                 return await ask(request, id)
 
-        ask_in_task, self.job, self.workflow = app.task(slots=1)(ask), job, Asking
+        ask_in_task, self.job, self.workflow = app.task(ask), job, Asking
         self.askers = {
             "program": ask,
             "task": lambda *input: ask_in_task.at(timeout=PATIENCE).execute(*input),
@@ -279,11 +279,11 @@ def test_commands_wait(url, shell, gate):
 async def test_run_id_in_tasks_and_steps_on_any_worker():
     app, meeting = q.App("office"), threading.Barrier(2)
 
-    @app.task(slots=1)
+    @app.task
     async def on_loop() -> str:
         return q.run_id()
 
-    @app.task(slots=1, queue=app.queue("single", concurrency=1))
+    @app.task(queue=app.queue("single", concurrency=1))
     def in_thread() -> str:
         meeting.wait(PATIENCE)  # so one of two runs executes in a worker that does not own it
         return q.run_id()

@@ -49,8 +49,8 @@ class Shop:
                 raise OSError("try again")
             return name
 
-        self.work = app.task(queue=self.queue, slots=4, limit=self.limit, **options)(work)
-        self.other = app.task(queue=self.queue, slots=4, name="other")(work)
+        self.work = app.task(queue=self.queue, limit=self.limit, **options)(work)
+        self.other = app.task(queue=self.queue, name="other")(work)
 
     async def start(self, *names, **options):
         return [await self.work.at(name, timeout=PATIENCE, **options).start(name) for name in names]
@@ -293,7 +293,7 @@ async def test_worker_without_the_labels_only_stores_a_task():
 @in_event_loop
 async def test_functions_share_the_threads_of_their_queue(functions, concurrency):
     app, barrier, inside, most = q.App("shop"), threading.Barrier(concurrency), [], []
-    app.queue("default", concurrency=concurrency, slots=2)
+    app.queue("default", concurrency=concurrency)
 
     def meet() -> None:
         inside.append(1)
@@ -315,7 +315,7 @@ async def test_queues_take_turns_at_the_threads_of_a_worker():
         gate.wait(PATIENCE)
         order.append(name)
 
-    tasks = {name: app.task(name=name, slots=2, queue=app.queue(name))(note) for name in "ab"}
+    tasks = {name: app.task(name=name, queue=app.queue(name))(note) for name in "ab"}
     async with quorate.aio.local() as client, app.run(client, threads=1):
         runs = [await task.start(name) for name, task in tasks.items() for _ in range(20)]
         gate.set()
@@ -406,7 +406,7 @@ async def test_starts_are_refused_while_the_store_has_room_for_all_outcomes(monk
     monkeypatch.setattr(headroom, "SAMPLE_SECONDS", 0.0)
     monkeypatch.setattr(headroom, "COUNT_PAUSE_FACTOR", 0.0)
 
-    @app.task(queue=app.queue("jobs"), slots=2)
+    @app.task(queue=app.queue("jobs"))
     async def render() -> bytes:
         return bytes(size)
 

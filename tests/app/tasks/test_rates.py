@@ -34,7 +34,7 @@ async def test_burst_before_the_first_count_is_in_the_rates_for_a_minute(monkeyp
     app = q.App("shop")
     jobs = app.queue("jobs")
 
-    @app.task(queue=jobs, slots=2, retention=0)
+    @app.task(queue=jobs, retention=0)
     async def work() -> None: ...
 
     async with run_app(app, workers=2) as rig, open_admin(rig.client, "shop") as admin:

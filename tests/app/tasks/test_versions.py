@@ -19,7 +19,7 @@ class Declined(Exception):
 def old_app(argument_type):
     app = q.App("shop")
 
-    @app.task(queue=app.queue("jobs"), slots=1, retry=q.Retry(attempts=2, pause=0))
+    @app.task(queue=app.queue("jobs"), retry=q.Retry(attempts=2, pause=0))
     async def work(plan: argument_type) -> int:
         raise AssertionError("this version executes nothing")
 
@@ -33,7 +33,7 @@ async def two_versions(old_argument_type, plan, executor_app=None, **options):
     queue = app.queue("jobs")
     app.error(Declined)
 
-    @app.task(queue=queue, slots=1, retry=q.Retry(attempts=2, pause=0), where=["new"], **options)
+    @app.task(queue=queue, retry=q.Retry(attempts=2, pause=0), where=["new"], **options)
     async def work(plan: str) -> str:
         attempts.append(q.attempt())
         if plan == "wait":

@@ -34,7 +34,7 @@ class Domestic(Payment):
     currency: str = "EUR"
 
 
-@app.task(slots=1)
+@app.task
 async def announce(payment: Payment) -> int:
     return 0
 

@@ -219,7 +219,7 @@ def bank(version):
     async def second(amount: int, *, target: str, source: str) -> str:
         return f"{amount} from {source} to {target}"
 
-    task = app.task(name="transfer", slots=1, where=["bank"])(first if version == 1 else second)
+    task = app.task(name="transfer", where=["bank"])(first if version == 1 else second)
     order = define("dataclass", "Order", cents=(int, 0), **{"currency" if version == 1 else "unit": (str, "EUR")})
 
     @app.workflow(slots=1)

@@ -108,11 +108,11 @@ def declare_kinds():
         async def run(self, children: int) -> int:
             return sum(await asyncio.gather(*(Count.at(f"{self.id}-{n}").execute(1) for n in range(children))))
 
-    @app.task(slots=1)
+    @app.task
     async def note(cents: int) -> None:
         pass
 
-    @app.task(slots=1)
+    @app.task
     def note_in_thread(cents: int) -> None:
         pass
 

@@ -151,7 +151,7 @@ async def test_attempt_in_another_worker_than_the_owner_keeps_its_worker_and_tra
     app = q.App("split")
     queue = app.queue("pdf")
 
-    @app.task(queue=queue, slots=1, retry=q.Retry(attempts=2, pause=0))
+    @app.task(queue=queue, retry=q.Retry(attempts=2, pause=0))
     async def render() -> None:
         raise OSError("no font")
 

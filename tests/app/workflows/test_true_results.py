@@ -45,7 +45,7 @@ async def test_repeated_result_asks_for_the_id_again(format, last, replays, monk
 async def test_timeout_names_the_error_of_a_task_that_keeps_failing(pause):
     app = q.App("mail")
 
-    @app.task(slots=1, retry=q.Retry(pause=pause, pause_max=pause))
+    @app.task(retry=q.Retry(pause=pause, pause_max=pause))
     def send() -> None:
         raise OSError("no server")
 

@@ -10,11 +10,11 @@ import quorate.app as q
 from quorate import QuorateError
 
 app, schedules = patient_app.app, patient_app.app.schedules()
-chain = app.queue("chain", concurrency=64, slots=2, retry=q.Retry(attempts=1))
+chain = app.queue("chain", concurrency=64, retry=q.Retry(attempts=1))
 limit = app.limit("limit", rate=q.Rate(100))
 
 
-@app.task(slots=2)
+@app.task
 async def follow_up(name: str) -> None:
     note("effect", name)
 

@@ -54,14 +54,14 @@ SETTINGS = {
 }
 
 
-@app.task(slots=1, process=True, retry=q.Retry(attempts=1))
+@app.task(process=True, retry=q.Retry(attempts=1))
 def run_programs() -> list[int]:
     os.write(1, b"noise")
     print("noise")
     return [subprocess.call(["sh", "-c", script]) for script in ("exit 7", "kill -TERM $$")]
 
 
-@app.task(slots=1, process=True, retry=q.Retry(attempts=2, pause=0.01), grace=PATIENCE)
+@app.task(process=True, retry=q.Retry(attempts=2, pause=0.01), grace=PATIENCE)
 def die_and_wait(marker: str) -> None:
     if q.attempt() == 1:
         os._exit(3)

@@ -12,13 +12,13 @@ sent = []
 """What ``send`` has sent in this process."""
 
 
-@app.task(slots=2)
+@app.task
 async def send(text: str) -> str:
     sent.append(text)
     return text
 
 
-@app.task(slots=2, process=True, retry=q.Retry(attempts=2, pause=0.01))
+@app.task(process=True, retry=q.Retry(attempts=2, pause=0.01))
 def fan_out(count: int) -> list[str]:
     ids = [send.enqueue("one"), send.at(priority=1).enqueue("urgent")]
     send.enqueue_many((f"many {number}",) for number in range(count))
@@ -31,12 +31,12 @@ def fan_out(count: int) -> list[str]:
     return ids
 
 
-@app.task(slots=2, process=True)
+@app.task(process=True)
 async def fan_out_on_a_loop() -> str:
     return await send.aenqueue("from a loop")
 
 
-@app.task(slots=2, process=True, grace=60)
+@app.task(process=True, grace=60)
 def enqueue_until_canceled() -> None:
     try:
         for number in range(100_000):
@@ -46,13 +46,13 @@ def enqueue_until_canceled() -> None:
         send.enqueue("cleaned up")
 
 
-@app.task(slots=2, process=True)
+@app.task(process=True)
 def fan_out_in_forks() -> None:
     for _ in range(3):
         enqueue_in_fork("fork")
 
 
-@app.task(slots=2, process=True)
+@app.task(process=True)
 def name_run() -> str:
     return q.run_id()
 

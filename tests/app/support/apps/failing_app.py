@@ -33,17 +33,17 @@ def fail(how):
     raise classes[how](f"attempt {q.attempt()}")
 
 
-@app.task(slots=1, **OPTIONS)
+@app.task(**OPTIONS)
 async def async_task(how: str) -> None:
     fail(how)
 
 
-@app.task(slots=1, **OPTIONS)
+@app.task(**OPTIONS)
 def plain_task(how: str) -> None:
     fail(how)
 
 
-@app.task(slots=1, process=True, **OPTIONS)
+@app.task(process=True, **OPTIONS)
 def child(how: str) -> None:
     fail(how)
 

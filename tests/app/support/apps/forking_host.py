@@ -35,12 +35,12 @@ PATIENCE = 60
 app = q.App("forking")
 
 
-@app.task(slots=1)
+@app.task
 def echo(text: str) -> str:
     return text
 
 
-@app.task(slots=1)
+@app.task
 def enqueue_in_forks() -> list[str]:
     return [in_child(lambda: echo.enqueue("child"), exit=os._exit) for _ in range(2)]
 

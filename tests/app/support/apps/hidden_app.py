@@ -35,17 +35,17 @@ def answer(how):
     return {"user": USER, "token": USER.password}
 
 
-@app.task(slots=1)
+@app.task
 async def untyped(how, given):
     return answer(how)
 
 
-@app.task(slots=1)
+@app.task
 def untyped_variadic(how, *given, **named) -> dict[str, Any]:
     return answer(how)
 
 
-@app.task(slots=1, process=True)
+@app.task(process=True)
 def untyped_in_child(how, given):
     return answer(how)
 
@@ -123,7 +123,7 @@ def declare(number, annotation, value):
         async def fail(self) -> None:
             raise Locked(value)
 
-    @app.task(slots=1, name=f"typed{number}")
+    @app.task(name=f"typed{number}")
     async def typed(how: str, given: annotation) -> annotation:
         if how == "refuse":
             raise Locked(value)

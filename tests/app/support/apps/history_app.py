@@ -15,7 +15,7 @@ class Mill:
 
     def __init__(self, **defaults):
         self.app = app = q.App("clinic")
-        queue = app.queue("default", retry=q.Retry(attempts=1), slots=2, **defaults)
+        queue = app.queue("default", retry=q.Retry(attempts=1), **defaults)
 
         @app.task(queue=queue)
         async def grind(text: str) -> None:

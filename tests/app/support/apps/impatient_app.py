@@ -7,7 +7,7 @@ import quorate.app as q
 from quorate import NoQuorum
 
 app = q.App("impatient")
-once = app.queue("once", slots=1, retry=q.Retry(attempts=1))
+once = app.queue("once", retry=q.Retry(attempts=1))
 
 
 @app.task(queue=once)

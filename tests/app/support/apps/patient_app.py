@@ -18,7 +18,7 @@ if "PATIENT_LEASE" in os.environ:  # only in workers, whose commands have no suc
     q.App.run = functools.partialmethod(q.App.run, ttl=float(os.environ["PATIENT_LEASE"]))
 
 app = q.App("patient")
-work, idle = app.queue("work", concurrency=32, slots=4), app.queue("idle", concurrency=1)
+work, idle = app.queue("work", concurrency=32), app.queue("idle", concurrency=1)
 
 
 def note(event, name):

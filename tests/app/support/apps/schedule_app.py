@@ -47,7 +47,7 @@ class World:
             async def note(self, what: str) -> None:
                 begun.append((what, f"{q.now():%H:%M:%S}"))
 
-        @app.task(slots=4)
+        @app.task
         async def greet(name: str, *, when: str = "today", target: int = 1) -> None:
             begun.append((f"{name} {when} {target}", f"{q.now():%H:%M:%S}"))
 

@@ -70,27 +70,27 @@ def act(how, login):
     raise q.GiveUp("no") if how == "give-up" else ConnectionError(login, TOKEN)
 
 
-@app.task(slots=1, retry=TWICE)
+@app.task(retry=TWICE)
 async def on_loop(how: str, login: Login) -> Login:
     return act(how, login)
 
 
-@app.task(slots=1, retry=TWICE)
+@app.task(retry=TWICE)
 def in_thread(how: str, login: Login, *tokens: SecretStr, **logins: Login) -> Login:
     return act(how, login)
 
 
-@app.task(slots=1, retry=TWICE, process=True)
+@app.task(retry=TWICE, process=True)
 def in_child(how: str, login: Login) -> Login:
     return act(how, login)
 
 
-@app.task(slots=1, retry=TWICE, transaction=database)
+@app.task(retry=TWICE, transaction=database)
 def in_transaction(connection, how: str, login: Login) -> dict:
     return act(how, login)
 
 
-@app.task(slots=1, retry=TWICE, timeout=0.01)
+@app.task(retry=TWICE, timeout=0.01)
 async def late(token: SecretStr) -> None:
     await asyncio.Event().wait()
 
@@ -141,7 +141,7 @@ def create_version(*, is_new):
     """Return a version of another app. The new one has lost a task, and its types refuse the stored secrets."""
     app, token_type = q.App("changing"), Literal["red"] if is_new else SecretStr
 
-    @app.task(slots=1)
+    @app.task
     async def retyped(token: token_type) -> token_type:
         return token
 
@@ -174,6 +174,4 @@ def create_version(*, is_new):
         async def get(self, is_item: bool) -> token_type:
             return await (self.state.map("items", token_type).get("a") if is_item else self.state.get(token_type))
 
-    return SimpleNamespace(
-        app=app, retyped=retyped, Wait=Wait, Box=Box, removed=None if is_new else app.task(slots=1)(removed)
-    )
+    return SimpleNamespace(app=app, retyped=retyped, Wait=Wait, Box=Box, removed=None if is_new else app.task(removed))

@@ -9,22 +9,22 @@ schedules = app.schedules()
 shop = app.database("shop")
 
 
-@app.task(slots=1)
+@app.task
 def typed(first: int, /, second: int = 2, *days: date, mail: str = q.resource(), unit: str = "m", **sizes: int) -> str:
     return repr((first, second, days, mail, unit, sizes))
 
 
-@app.task(slots=1, process=True)
+@app.task(process=True)
 def child(*args, **kwargs):
     return repr((args, kwargs))
 
 
-@app.task(slots=1)
+@app.task
 async def untyped(*args, **kwargs):
     return repr((args, kwargs))
 
 
-@app.task(slots=1, transaction=shop)
+@app.task(transaction=shop)
 def book(connection, *cents: int, **notes: str) -> str:
     assert connection.in_transaction()
     return repr((cents, notes))

@@ -139,17 +139,17 @@ class Steps(q.Workflow[str, None]):
         act()
 
 
-@app.task(slots=1, **ONCE)
+@app.task(**ONCE)
 async def async_task() -> None:
     await act_async()
 
 
-@app.task(slots=1, process=True, **ONCE)
+@app.task(process=True, **ONCE)
 def child() -> None:
     act()
 
 
-plain_task = app.task(act, name="plain_task", slots=1, **ONCE)
+plain_task = app.task(act, name="plain_task", **ONCE)
 app.every(1e9, name="plain", retry=0)(act)
 app.every(1e9, name="async", retry=0)(async_task.function)
 

@@ -46,7 +46,7 @@ def wait_plain(name: str) -> None:
 
 django_async, django_plain = task(wait_async), task(wait_plain)
 app = q.App("lingering")
-OPTIONS = {"queue": app.queue("one", concurrency=1), "retry": q.Retry(attempts=1), "slots": 8}
+OPTIONS = {"queue": app.queue("one", concurrency=1), "retry": q.Retry(attempts=1)}
 own_async, own_plain = app.task(wait_async, **OPTIONS), app.task(wait_plain, **OPTIONS)
 
 
