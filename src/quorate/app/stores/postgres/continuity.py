@@ -299,7 +299,7 @@ class Continuity:
         """Delete a row after a later write. A server that has that write has all earlier ones."""
         self._acknowledged.pop(writer, None)
         with contextlib.suppress(QuorateError):  # a sweep removes it
-            await self._database.fetch(_DELETE_WRITERS, [writer], timeout=DELETE_WRITERS_SECONDS, may_cancel=False)
+            await self._database.fetch(_DELETE_WRITERS, [writer], timeout=CONFIRM_SECONDS)
 
 
 @functools.cache

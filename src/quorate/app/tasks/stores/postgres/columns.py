@@ -25,8 +25,8 @@ from quorate.app.tasks.stores.interface import Stored
 from quorate.errors import having_done
 
 __all__ = [
-    "STATES", "STATE_NUMBERS", "TAIL_BYTES", "Values", "decode_lane", "decode_stored", "decode_time", "encode_time",
-    "end_of_lane", "erasure_of", "in_statements", "insert_once", "lane_prefix", "values_of",
+    "STATES", "STATE_NUMBERS", "TAIL_BYTES", "Values", "as_columns", "decode_lane", "decode_stored", "decode_time",
+    "encode_time", "end_of_lane", "erasure_of", "in_statements", "insert_once", "lane_prefix", "values_of",
 ]  # fmt: skip
 
 STATES: Final[tuple[State, ...]] = (
@@ -104,6 +104,11 @@ def values_of(row: TaskRow) -> Values:
 def erasure_of(key: RowKey) -> Values:
     """Return the columns of a change that erases a row."""
     return key[0], key[1].encode(), 0, 0.0, 0.0, None, None, None, None, None, b""
+
+
+def as_columns(rows: Sequence[Values]) -> list[tuple[Any, ...] | None]:
+    """Return an array for each column, or None in place of one that has no values, which is cheaper to send."""
+    return [None if column.count(None) == len(rows) else column for column in zip(*rows, strict=True)]
 
 
 def decode_stored(record: Any) -> Stored:

@@ -10,7 +10,7 @@ from quorate.app.common.entropy import random_bits
 from quorate.app.stores.batcher import Batcher
 from quorate.app.stores.binding import StoreRecord
 from quorate.app.stores.postgres.catalog import Catalog, Registration
-from quorate.app.tasks.stores.postgres.columns import Values, insert_once
+from quorate.app.tasks.stores.postgres.columns import Values, as_columns, insert_once
 from quorate.app.tasks.stores.postgres.news import channel_of, encode_news, lane_news, time_news
 from quorate.app.tasks.stores.postgres.store import PostgresTaskStore
 from quorate.errors import AccessDenied, Moved
@@ -53,7 +53,7 @@ class DirectTable:
 
     async def _insert(self, rows: Sequence[Values]) -> Sequence[int]:
         news = encode_news(lane_news(rows)), encode_news(time_news(values[5] for values in rows))
-        arguments = (*self._arguments, *news, random_bits(63), *zip(*rows, strict=True))
+        arguments = (*self._arguments, *news, random_bits(63), *as_columns(rows))
         [(existing,)] = await self._database.fetch(_ENQUEUE, *arguments, is_commit=True)
         if existing is None:
             raise Moved("the app's record has changed")

@@ -15,7 +15,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, final
 
 __all__ = ["Floors", "Range"]
@@ -62,7 +62,7 @@ class Floors:
             self._floors.pop(range, None)
             return
         if floor is None:
-            if first is None:
+            if first is None or begin is not None:
                 return
             if len(self._floors) == FLOORS_MAX:
                 del self._floors[min(self._floors, key=lambda other: self._floors[other].expires)]
@@ -77,6 +77,11 @@ class Floors:
         if (floor := self._floors.get(range)) is not None:
             floor.position = min(floor.position, position)
             floor.lowered_to = min(position, floor.lowered_to or position)
+
+    def seconds_left(self, is_wanted: Callable[[Range], bool]) -> float:
+        """Return the time until the first floor of some ranges expires."""
+        expiries = (floor.expires for range, floor in self._floors.items() if is_wanted(range))
+        return min(expiries, default=math.inf) - time.monotonic()
 
     def positions(self) -> Iterator[tuple[Range, bytes]]:
         """Yield all floors, also the expired ones."""

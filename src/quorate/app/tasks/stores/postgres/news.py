@@ -14,7 +14,7 @@ import contextvars
 import itertools
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple, final
 
 import msgspec
@@ -38,10 +38,8 @@ POLL_SECONDS: Final = (0.005, 0.25)
 RETRY_SECONDS: Final = 1.0
 POOLER_SECONDS: Final = 60.0
 """The pauses before the next attempt to listen, after one has failed or has found a pooler."""
-LINGER_SECONDS: Final = 0.5
-"""A process stops listening when nobody has waited in a whole interval of this length."""
 BORROW_SECONDS: Final = 0.01
-"""How often it looks whether the listening connection is free for that."""
+"""How often a process that wants to stop listening looks whether the connection is free."""
 
 type Positions = Mapping[Range, bytes]
 
@@ -90,9 +88,12 @@ def encode_news(positions: Positions, sender: int = 0) -> str | None:
 
 @final
 class Listener:
-    """The news of one channel, and those that this process has caused."""
+    """The news of one channel, and those that this process has caused.
 
-    def __init__(self, pool: Pool, channel: str, floors: Floors) -> None:
+    It stops listening when it has not been in use for ``linger_seconds``.
+    """
+
+    def __init__(self, pool: Pool, channel: str, floors: Floors, linger_seconds: float) -> None:
         self.sender: Final = random_bits(63) + 1
         """Marks the notifications of this object, which has heard of them through :meth:`announce`."""
         self._pool = pool
@@ -102,12 +103,17 @@ class Listener:
         self._news: deque[Positions] = deque(maxlen=NEWS_KEPT)
         self._news_count = 0
         self._waiters: dict[asyncio.Future[None], Callable[[Range], bool]] = {}
-        self._has_waited = False
+        self._user_count = 0
+        self._linger_seconds = linger_seconds
+        self._linger: asyncio.TimerHandle | None = None
+        self._is_unused = asyncio.Event()
         self._pause = POLL_SECONDS[0]
         self._task: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
         """Stop waiting for news. The connection listens until the pool closes it."""
+        if self._linger is not None:
+            self._linger.cancel()
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
@@ -128,22 +134,40 @@ class Listener:
             for range, position in positions.items():
                 self._floors.lower(range, position)
         for waiter, is_wanted in self._waiters.items():
-            if not waiter.done() and (not positions or any(map(is_wanted, positions))):
-                waiter.set_result(None)
+            if not positions or any(map(is_wanted, positions)):
+                _wake(waiter)
+
+    @contextlib.contextmanager
+    def in_use(self) -> Iterator[None]:
+        """Keep listening until shortly after this block, in which the caller waits."""
+        self._user_count += 1
+        self._is_unused.clear()
+        if self._linger is not None:
+            self._linger.cancel()
+        try:
+            yield
+        finally:
+            self._user_count -= 1
+            if not self._user_count:
+                self._linger = asyncio.get_running_loop().call_later(self._linger_seconds, self._is_unused.set)
 
     async def wait(self, since: Moment, is_wanted: Callable[[Range], bool]) -> set[Range] | None:
-        """Return the wanted ranges that have had news since a moment, as soon as there are any. None stands for any."""
-        self._has_waited = True
+        """Return the wanted ranges that have had news since a moment, as soon as there are any.
+
+        None means that news may have been missed, so the caller has to look.
+        """
         if self._task is None or self._task.done():
             self._task = contextvars.Context().run(asyncio.create_task, self._listen())
-        if since.stretch is not self._stretch:
+        if self._stretch is not None and since.stretch is not self._stretch:
             return None
         if (ranges := self._find_news(since, is_wanted)) == set():
-            loop, seconds = asyncio.get_running_loop(), WAIT_SECONDS
             if self._stretch is None:
                 seconds, self._pause = self._pause, min(2 * self._pause, POLL_SECONDS[1])
+            else:
+                seconds = min(max(self._floors.seconds_left(is_wanted), POLL_SECONDS[1]), WAIT_SECONDS)
+            loop = asyncio.get_running_loop()
             waiter: asyncio.Future[None] = loop.create_future()
-            alarm = loop.call_later(seconds, lambda: waiter.done() or waiter.set_result(None))
+            alarm = loop.call_later(seconds, _wake, waiter)
             self._waiters[waiter] = is_wanted
             try:
                 await waiter
@@ -174,10 +198,10 @@ class Listener:
         connection.driver.add_termination_listener(self._handle_termination)
         self._begin_stretch(object())
         try:
-            while (self._waiters or self._has_waited) and not connection.driver.is_closed():
-                self._has_waited = False
-                await asyncio.sleep(LINGER_SECONDS)
-            while not connection.driver.is_closed() and not await self._unsubscribe(connection):
+            while not connection.driver.is_closed():
+                await self._is_unused.wait()
+                if await self._unsubscribe(connection):
+                    break
                 await asyncio.sleep(BORROW_SECONDS)
         finally:
             self._begin_stretch(None)
@@ -185,14 +209,15 @@ class Listener:
 
     def _begin_stretch(self, stretch: object) -> None:
         self._stretch = stretch
-        self.announce({})
+        for waiter in self._waiters:
+            _wake(waiter)
 
     @starts_no_trace
     async def _subscribe(self) -> PooledConnection | None:
         """Return a connection that listens, or None behind a pooler, which would send notifications elsewhere."""
         connection, is_reusable = await self._pool.acquire(), False
         try:
-            if is_direct := await connection.is_direct(WAIT_SECONDS):
+            if is_direct := connection.is_listening or await connection.is_direct(WAIT_SECONDS):
                 await asyncio.wait_for(connection.driver.add_listener(self._channel, self._handle), WAIT_SECONDS)
                 connection.is_listening = True
             is_reusable = True
@@ -218,7 +243,8 @@ class Listener:
         return True
 
     def _handle_termination(self, driver: Any) -> None:
-        self._begin_stretch(None)
+        if self._task is not None:
+            self._task.cancel()
 
     def _handle(self, driver: Any, process: int, channel: str, payload: str) -> None:
         try:
@@ -227,3 +253,8 @@ class Listener:
             return
         if sender != self.sender:
             self.announce(dict(positions))
+
+
+def _wake(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)

@@ -42,6 +42,7 @@ from quorate.app.tasks.stores.postgres.columns import (
     STATES,
     TAIL_BYTES,
     Values,
+    as_columns,
     decode_lane,
     decode_stored,
     decode_time,
@@ -54,10 +55,24 @@ from quorate.app.tasks.stores.postgres.columns import (
     values_of,
 )
 from quorate.app.tasks.stores.postgres.floors import Floors, Range
-from quorate.app.tasks.stores.postgres.news import Listener, Moment, channel_of, encode_news, lane_news, time_news
+from quorate.app.tasks.stores.postgres.news import (
+    WAKE_RANGE,
+    Listener,
+    Moment,
+    channel_of,
+    encode_news,
+    lane_news,
+    time_news,
+)
 from quorate.errors import Moved, having_done
 
 __all__ = ["PostgresTaskStore"]
+
+LANES_LINGER_SECONDS: Final = 0.08
+"""In this time, a steady flow of notifications costs about as much as it does to stop listening and to begin again."""
+TIMES_LINGER_SECONDS: Final = 1.0
+LOOK_LANES: Final = 32
+"""How many lanes a wait reads if it may have missed news."""
 
 _STATES_BY_STATUS: Final[Mapping[Status, tuple[State, ...]]] = {
     "queued": ("delayed",), "running": ("waiting", "executing", "retrying"), "stuck": ("stuck",),
@@ -86,8 +101,8 @@ class PostgresTaskStore:
         self._idle_writers: list[str] = []
         self._floors = Floors()
         self._channel = channel_of(registration.identity)
-        self._lanes = Listener(catalog.database.pool, f"{self._channel}_lanes", self._floors)
-        self._times = Listener(catalog.database.pool, f"{self._channel}_times", self._floors)
+        self._lanes = Listener(catalog.database.pool, f"{self._channel}_lanes", self._floors, LANES_LINGER_SECONDS)
+        self._times = Listener(catalog.database.pool, f"{self._channel}_times", self._floors, TIMES_LINGER_SECONDS)
 
     async def close(self) -> None:
         """See :class:`TaskStore`."""
@@ -141,8 +156,8 @@ class PostgresTaskStore:
 
         async def insert(part: Sequence[Values]) -> Sequence[int]:
             with self._announcing(part, [values[5] for values in part]) as news:
-                columns = zip(*part, strict=True)
-                existing = await self._write("insert_tasks", *fence or (None, None), *news, random_bits(63), *columns)
+                arguments = (*(fence or (None, None)), *news, random_bits(63), *as_columns(part))
+                existing = await self._write("insert_tasks", *arguments)
             if existing is None:
                 raise Moved("a later process has advanced the fence of these tasks")
             return list(existing)
@@ -173,7 +188,7 @@ class PostgresTaskStore:
                 contextlib.nullcontext() if indexes is parts[0] else having_done("some of the tasks are changed"),
                 self._announcing(part, times) as news,
             ):
-                columns = ([old.revision for old in olds], revision, *zip(*part, strict=True)) if part else _NO_CHANGES
+                columns = ([old.revision for old in olds], revision, *as_columns(part)) if part else _NO_CHANGES
                 scan = _ClaimScan(self._floors, wants, claim) if is_last and wants and claim is not None else None
                 accepted, *found = await self._write(
                     "exchange_tasks", *news, *columns, *(_NO_WANTS if scan is None else scan.arguments),
@@ -231,8 +246,12 @@ class PostgresTaskStore:
     async def wait_for_rows(self, tasks: Collection[str], since: Mark) -> News:
         """See :class:`TaskStore`."""
         assert isinstance(since, Moment), "the mark is from this driver"
-        lanes = await self._lanes.wait(since, lambda lane: lane[0] in tasks)
-        return News(None if lanes is None else list(itertools.starmap(decode_lane, lanes)), self._lanes.mark())
+        with self._lanes.in_use():
+            while (lanes := await self._lanes.wait(since, lambda lane: lane[0] in tasks and bool(lane[1]))) is None:
+                since, survey = self._lanes.mark(), await self.survey(tasks, None, LOOK_LANES)
+                if survey.lanes:
+                    return News(survey.lanes if survey.is_complete else None, since)
+        return News(list(itertools.starmap(decode_lane, lanes)), self._lanes.mark())
 
     async def find_due(self, index: TimeIndex, until: float, limit: int) -> tuple[list[Stored], float | None, Mark]:
         """See :class:`TaskStore`."""
@@ -249,7 +268,8 @@ class PostgresTaskStore:
     async def wait_for_times(self, since: Mark) -> None:
         """See :class:`TaskStore`."""
         assert isinstance(since, Moment), "the mark is from this driver"
-        await self._times.wait(since, bool)
+        with self._times.in_use():
+            await self._times.wait(since, lambda range: range == WAKE_RANGE)
 
     # Reading
 
