@@ -27,7 +27,7 @@ def test_operator_finds_the_cause_and_clears_the_queue(url, shell, sizes, is_dja
         cancel = f"runs cancel {day.app} {day.task('newsletter')} --arguments spring"
         if is_stopped:
             day.enqueue([["newsletter", number, "spring"] for number in range(LATE_NEWSLETTERS)])
-            start_after_advice(shell, day, cancel)
+            start_after_reading(shell, day)
         else:
             check_attempts(shell, day)
 
@@ -69,10 +69,7 @@ def check_attempts(shell, day):
     ] * EXECUTING
 
 
-def start_after_advice(shell, day, cancel):
-    advice = shell.run(f"{cancel} --yes", code=None).stderr
-    assert f"quorate app queues {day.app} QUEUE --pause" in advice
-    assert ("quorate app run MODULE:APP" if day.project is None else "python manage.py quorate_worker") in advice
-    lacking = f"{LATE_NEWSLETTERS} enqueued tasks" if day.project is None else "the database's outbox"
-    assert lacking in shell.run(f"runs list {day.app} --arguments 4711").stderr
+def start_after_reading(shell, day):
+    notes = shell.run(f"runs list {day.app} --arguments 4711").stderr
+    assert ("no worker runs, so this leaves out the tasks in the database's outbox" in notes) == bool(day.project)
     day.start_worker()

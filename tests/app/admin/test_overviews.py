@@ -30,7 +30,7 @@ def test_status_summarizes_the_slots_that_are_in_order(url, shell, capsys):
         return capsys.readouterr().out
 
     app = q.App("books")
-    declare_tasks(app, range(20), slots=2)
+    declare_tasks(app, range(20))
     with SyncRunning(lambda: app.run(url)):
         [document] = shell.json("status books", code=None)["apps"]
     components = document["components"]

@@ -70,7 +70,7 @@ def test_queues_are_counted_with_workers_and_without_them(shell, url, store, mon
     with shop.caller() as caller:
         shop.render.enqueue_many((order,) for order in range(5))
         counts = stages(shell, "--store", store)
-        assert (counts["default"], counts["pdf"][:2], sum(counts["pdf"])) == ((0, 0, 0, 0, 1, 2), (5, 1), 10)
+        assert (counts["default"], counts["pdf"][:2], sum(counts["pdf"])) == ((0, 0, 0, 0, 1, 2), (0, 1), 10)
         monkeypatch.setenv("QUORATE_APP_STORE", store)
         status = caller.call(shop.pdf.status())
         assert (tuple(getattr(status, stage) for stage in STAGES), status.workers) == (counts["pdf"], ())
@@ -125,9 +125,9 @@ def test_tasks_enqueued_before_the_first_worker_are_reported(shell, url):
     shop = Shop(url)
     with shop.caller() as caller:
         shop.render.enqueue(1)
-        assert caller.call(shop.pdf.status()).incoming == 1
+        assert caller.call(shop.pdf.status()).waiting == 1
     assert "the task render is in no queue" in shell.run("queues shop").stderr
-    assert shell.run("runs list shop").stderr == shell.run("runs list shop --arguments 1").stderr != ""
+    assert [run["task"] for run in shell.json("runs list shop --arguments 1")["runs"]] == ["render"]
     assert "conversion" not in shell.run("status shop", code=None).stdout
     shell.run("queues shop pdf --pause")
     with shop.worker():

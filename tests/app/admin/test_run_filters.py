@@ -20,8 +20,6 @@ from quorate.app.admin.run_reader import AppRuns
 from quorate.app.admin.run_rows import describe_call, failure_of
 from quorate.app.database.relay import Databases
 from quorate.app.sync import SyncRunning
-from quorate.app.tasks.intake.relay import IncomingTasks
-from quorate.app.workflows.operations.component import Runs
 from quorate.app.workflows.operations.control import RunControl, to_plain_data
 from quorate.cli.commands.app import run_selection
 
@@ -113,7 +111,7 @@ def test_filters_select_the_same_runs_in_any_direction_and_page_size(shell, mixe
 
 
 @on_every_store
-def test_runs_are_read_from_the_store_without_workers(shell, mixed, store, monkeypatch):
+def test_tasks_are_read_and_changed_without_workers(shell, mixed, store, monkeypatch):
     groups = shell.json("runs failures office")["groups"]
     mixed.stop()
     if store != "cluster":
@@ -130,8 +128,15 @@ def test_runs_are_read_from_the_store_without_workers(shell, mixed, store, monke
     assert shell.json("runs journal office letter f1")["record"]["status"] == "failed"
     assert "does not exist" in shell.run("runs show office mail other", code=2).stderr
     assert "expected one of letter, mail" in shell.run("runs list office other", code=2).stderr
-    for command in "cancel office mail w1", "resume office letter f1", "end office mail w1", "signal office mail w1 go":
-        assert "first pause the queues" in shell.run(f"runs {command}", code=None).stderr
+    assert "only a worker can signal" in shell.run("runs signal office mail w1 go", code=None).stderr
+    for command in "cancel office mail w1", "resume office letter f1", "end office mail r --yes":
+        shell.run(f"runs {command}")
+    assert shell.json("runs cancel office --stage waiting --queue mails --yes")["canceled"] >= 1
+    assert "f1" in mixed.ids("--stage waiting")
+    assert shell.json("runs erase office --status failed --yes")["erased"] == 1
+    shell.run("erase office mail r --yes")
+    assert {"w1", "w2"} <= set(mixed.ids("mail --status canceled")) <= {"e", "w1", "w2"}
+    assert mixed.ids("letter") == ["d", "f1"]
 
 
 def test_workers_read_for_a_process_that_cannot_open_the_store(shell, mixed, monkeypatch):
@@ -139,7 +144,7 @@ def test_workers_read_for_a_process_that_cannot_open_the_store(shell, mixed, mon
         raise ImportError("asyncpg")
 
     groups = shell.json("runs failures office")["groups"]
-    monkeypatch.setattr("quorate.app.admin.run_reader.open_offline_store", lack_driver)
+    monkeypatch.setattr("quorate.app.admin.run_reader.open_for_reading", lack_driver)
     for options, expected in SELECTIONS.items():
         assert mixed.ids(options) == expected.split(), options
     assert shell.json("runs failures office")["groups"] == groups
@@ -167,7 +172,7 @@ def test_executing_task_is_found_without_reading_the_waiting_ones(shell, office,
     assert (office.ids("mail --stage executing"), len(searches)) == (["urgent"], 1)
 
 
-def test_attempt_in_another_worker_than_the_owner_is_located(url, shell):
+def test_attempt_in_another_worker_is_located(url, shell):
     office = declare()
     with (
         SyncRunning(lambda: office.app.run(url, name="idle", queues=["prints"], stop_seconds=0.1)) as running,
@@ -297,9 +302,7 @@ def test_interrupted_cancel_can_be_repeated(shell, office, monkeypatch):
     assert [run["id"] for run in shell.json("runs cancel office --stage delayed --yes")["runs"]] == [*"cde"]
 
 
-@pytest.mark.parametrize("source", ["enqueue", "outbox"])
-@pytest.mark.parametrize("held_as", ["row", "message"])
-def test_cancel_waits_for_earlier_tasks(url, shell, tmp_path, monkeypatch, source, held_as):
+def test_cancel_waits_for_earlier_rows_of_an_outbox(url, shell, tmp_path, monkeypatch):
     app, is_free = q.App("office"), threading.Event()
     database, engine = app.database("shop"), sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.db")
     database.create_tables_sync(engine)
@@ -313,28 +316,13 @@ def test_cancel_waits_for_earlier_tasks(url, shell, tmp_path, monkeypatch, sourc
     async def job() -> None:
         pass
 
-    def hold(owner, name, held):
-        original = getattr(owner, name)
-        monkeypatch.setattr(owner, name, lambda *arguments: held(original, *arguments))
-
-    async def start_later(start, *arguments):
-        while not is_free.is_set():
-            await asyncio.sleep(0.01)
-        return await start(*arguments)
-
-    if held_as == "message":
-        hold(Runs, "_start", start_later)
-    else:
-        for owner in IncomingTasks, Databases:
-            hold(owner, "find_obstacle", lambda find, *arguments: find(*arguments) if is_free.is_set() else "held")
+    find = Databases.find_obstacle
+    monkeypatch.setattr(Databases, "find_obstacle", lambda *arguments: find(*arguments) if is_free.is_set() else "held")
     with SyncRunning(lambda: app.run(url, stop_seconds=0.1)):
         until(lambda: shell.json("runs list office")["workflows"])
         for id in "abc":
-            if source == "enqueue":
-                job.at(id, after=3600).enqueue()
-            else:
-                with engine.begin() as connection:
-                    database.send_sync(connection, job.at(id, after=3600).start)
+            with engine.begin() as connection:
+                database.send_sync(connection, job.at(id, after=3600).start)
         cancel = "runs cancel office --queue jobs --yes"
         assert shell.json(f"{cancel} --no-wait")["canceled"] == 0
         with monkeypatch.context() as patch:

@@ -91,10 +91,10 @@ def test_age_counts_from_enqueue_for_every_source(url, store, shell, tmp_path, m
         until(lambda: ids(shell, "office --newer-than 1d") == early + late)
         check_lists()
         run = running.call(job.at("early-outbox", timeout=60).status())
-        assert run.enqueued < moment < run.started
+        assert run.enqueued < moment
         assert run.id in ids(shell, f"office --since {run.enqueued.isoformat()}")
         assert run.id not in ids(shell, f"office --before {run.enqueued.isoformat()}")
-        assert "enqueued: " in shell.run("runs show office job early-outbox").stdout
+        assert "enqueued: " in shell.run("runs show office Flow early-outbox-workflow").stdout
         result = shell.run(f"runs cancel office --since {moment.isoformat()} --yes --json")
         assert sorted(run["id"] for run in json.loads(result.stdout)["runs"]) == late
         assert f"since {moment:%Y-%m-%dT%H:%M:%SZ}" in result.stderr
@@ -240,9 +240,9 @@ def declare_versions():
         async def run(self, seconds: int) -> None:
             await self.sleep(seconds)
 
-    new.task(kept)
+    new.task()(kept)
     return SimpleNamespace(
-        old=old, new=new, Flow=Flow, kept=old.task(kept), gone=old.task(gone),
+        old=old, new=new, Flow=Flow, kept=old.task()(kept), gone=old.task()(gone),
         alone=old.task(queue=old.queue("own"), retention=1)(alone),
     )  # fmt: skip
 
@@ -271,23 +271,21 @@ def test_open_runs_of_a_deleted_task_are_counted_and_the_remedy_is_named(url, st
         running.call(office.Flow.at("f", timeout=60).start(3600))
         until(lambda: ids(shell, "office --newer-than 1d") == ["f", "g1", "g2", "k"])
     with office.old.connect_sync(url):
-        office.gone.enqueue()
+        office.gone.at("g3").enqueue()
     with work(office.new, url, store):
         until(lambda: {name for kind, name in reasons() if kind == "runs_undeclared"} == {"Flow", "gone"})
-        until(lambda: "has 2 open runs" in reasons().get(("runs_undeclared", "gone"), ""))
+        until(lambda: "has 3 open runs" in reasons().get(("runs_undeclared", "gone"), ""))
         for key in ("runs_undeclared", "gone"), ("queue_no_worker", "queue:default"):
             until(lambda key=key: "`quorate app remove APP gone`" in reasons().get(key, ""))
         until(lambda: "office: needs attention" in shell.run("status office", code=None).stdout)
         if store != "cluster":
-            assert "--store" in shell.run("runs list office --queue default").stderr
+            assert ids(shell, "office gone") == ["g1", "g2", "g3"]  # through the worker
             monkeypatch.setenv("QUORATE_APP_STORE", store)
-        assert ids(shell, "office --queue default") == ["g1", "g2", "k"]
+        assert ids(shell, "office --queue default") == ["g1", "g2", "g3", "k"]
         assert "app remove" in shell.json("runs show office gone g1")["status"]["reason"]
-        result = shell.run("runs cancel office --queue default --yes", code=1)
-        assert result.stdout.startswith("canceled 1 of 3 ")
-        assert "`quorate app remove office gone`" in result.stderr
-        assert "leaves out 1 enqueued task" in result.stderr
-        for words in "cancel office gone g1", "resume office gone g1", "end office gone g1", "signal office Flow f go":
+        shell.run("runs cancel office gone g1")
+        assert shell.run("runs cancel office --queue default --yes").stdout.startswith("canceled 3 of 3 ")
+        for words in "cancel office Flow f", "signal office Flow f go":
             assert "`quorate app remove office " in shell.run(f"runs {words}", code=2).stderr
         for words in "remove office gone --yes", "remove office Flow --yes", "queues office default --resume":
             shell.run(words)
@@ -312,16 +310,13 @@ def test_commands_before_the_first_worker(url, shell):
     mail = declare_mail()
     with mail.app.connect_sync(url):
         mail.poll.enqueue()
-    for words in "office", "office poll":
-        assert "1 enqueued task, which has no run yet" in shell.run(f"runs list {words}").stderr
+    assert [(row["workflow"], row["running"]) for row in shell.json("runs list office")["workflows"]] == [("poll", 1)]
+    assert len(ids(shell, "office poll")) == 1
     assert "no workflow or task 'pol': expected one of poll" in shell.run("runs list office pol", code=2).stderr
-    [app] = shell.json("status office")["apps"]
-    assert [(row["component"], row["kind"], row["count"]) for row in app["backlog"]] == [("poll", "incoming", 1)]
-    assert "enqueued tasks" in shell.run("status office").stdout
     for words in "mials", "mails", "mails --task poll":
         assert "is unknown" in shell.run(f"queues office {words} --pause").stderr
-    assert shell.json("remove office poll --yes")["messages"] == 1
-    assert not shell.json("status office")["apps"][0]["backlog"]
+    shell.run("remove office poll --yes")
+    assert not shell.json("runs list office")["workflows"]
     with work(mail.app, url):
         assert shell.json("queues office")["queues"][0]["is_paused"]
         assert "mials" in shell.run("queues office").stderr

@@ -1,4 +1,4 @@
-"""The status names a saturated relay, dispatcher or set of owners, but only if more workers would not help."""
+"""The status names a saturated relay or set of owners, but only if more workers would not help."""
 
 import asyncio
 import subprocess
@@ -12,38 +12,33 @@ import pytest
 import quorate.app as q
 from app.support.event_loop import in_event_loop
 from quorate.app.admin.bottlenecks import find_bottlenecks
-from quorate.app.core.records.slots import Declaration, Offer, TaskOffer, claim_key
+from quorate.app.core.records.slots import Declaration, Offer, claim_key
 from quorate.app.health import utilization
 from quorate.app.health.status import QueueLoad, Report, StageLoad
 from quorate.app.placement.table import WORKERS, Table, Worker
 from quorate.app.stats.traffic import RecentCalls
-from quorate.app.tasks.dispatch.roster import Roster
-from quorate.app.tasks.intake.relay import RELAY
 from quorate.testing import ProcessCluster
 
 
-def find(saturated, *, others=0.1, is_paused=False, **counts):
-    table, offers = Table(), dict.fromkeys(["mail", "rare"], Offer(task=TaskOffer("default")))
+def find(saturated, *, others=0.1, **counts):
+    table, offers = Table(), dict.fromkeys(["mail", "rare"], Offer())
     for name in "abcdefghij":
         table.put((WORKERS + name).encode(), msgspec.json.encode(Worker(name, "", "", offers=offers)), 1, 1, 1)
-    dispatcher = Roster(table).dispatcher_of("default").name
-    relay, *owners = [name for name in table.workers if name != dispatcher][:3]
-    for component, names in {RELAY: [relay], "mail": owners, "rare": owners}.items():
+    relay, *owners = list(table.workers)[:3]
+    for component, names in {"outbox:shop": [relay], "mail": owners, "rare": owners}.items():
         table.declarations[component] = Declaration("sharded", len(names))
         for slot, name in enumerate(names):
             table.put(claim_key(component, slot).encode(), name.encode(), 1, 1, 1)
-    busy = {"relay": [relay], "dispatcher": [dispatcher], "slots": owners, "one owner": owners[:1]}[saturated]
+    busy = {"relay": [relay], "slots": owners, "one owner": owners[:1]}[saturated]
     reports = {name: Report(utilization=0.95 if name in busy else others) for name in table.workers}
     for name in owners:
         reports[name].calls = {"mail": RecentCalls(9000), "rare": RecentCalls(3)}
     load = StageLoad(Counter(counts), 1.0)
-    queue = QueueLoad("default", load, {"mail": load}, 300.0, 10, is_paused, (), "")
+    queue = QueueLoad("default", load, {"mail": load}, 300.0, 10, False, (), "")
     return find_bottlenecks(table, reports, [queue])
 
 
-@pytest.mark.parametrize(
-    ("kind", "advice"), [("relay", "use start()"), ("dispatcher", "more queues"), ("slots", "--slots mail=40`")]
-)
+@pytest.mark.parametrize(("kind", "advice"), [("relay", "use enqueue()"), ("slots", "--slots mail=40`")])
 def test_saturated_part_is_named_only_beside_workers_that_have_time(kind, advice):
     [bottleneck] = find(kind, incoming=5000, waiting=5000)
     assert (bottleneck.kind, advice in bottleneck.text) == (kind, True)
@@ -53,8 +48,6 @@ def test_saturated_part_is_named_only_beside_workers_that_have_time(kind, advice
 
 def test_worker_that_is_busy_for_another_reason_is_no_bottleneck():
     assert find("relay", incoming=3, waiting=5000) == []
-    assert find("dispatcher", incoming=5000, waiting=3) == []
-    assert find("dispatcher", is_paused=True, waiting=5000) == []
     assert find("one owner") == []
 
 

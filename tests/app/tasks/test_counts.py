@@ -1,7 +1,6 @@
 """The figures of queues: what they count, when they are counted again, their history, and health."""
 
 import asyncio
-import collections
 import types
 
 import prometheus_client
@@ -13,27 +12,43 @@ from app.support.apps.health_app import speed_up_monitor
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
 from app.support.large_apps import declare_tasks
-from app.tasks.test_queues import Shop
 from quorate import ConfigError, Unreachable
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.queues import read_queues
 from quorate.app.admin.status import read_health
 from quorate.app.common.batches import in_batches
 from quorate.app.health import metrics, queue_metrics
-from quorate.app.indexes.builder import Builder
 from quorate.app.limits.starts import BUCKETS_PER_WINDOW
 from quorate.app.placement.table import Table
-from quorate.app.stores.cluster import ClusterStore
 from quorate.app.tasks.counting import cache as counter
 from quorate.app.tasks.counting import census as counting
 from quorate.app.tasks.counting import figures as counts
 from quorate.app.tasks.counting.figures import Activity, Census, CountQueues, QueueHistory, TaskCounts
-from quorate.app.tasks.intake.relay import RELAY
 from quorate.app.tasks.programs import ProgramEntry, Programs
+from quorate.app.tasks.stores.opening import open_task_store
 from quorate.app.workflows.attempts.failing import KINDS_MAX, Failures
 from quorate.testing import run_app
 
 PROGRAMS = Programs({"work": ProgramEntry("jobs")})
+
+
+class Shop:
+    """Each worker executes one task at a time, which waits for ``release``."""
+
+    def __init__(self):
+        self.app, self.begun, self.release = q.App("shop"), [], asyncio.Event()
+        self.queue = self.app.queue("jobs", concurrency=1)
+
+        async def work(name: str) -> None:
+            self.begun.append(name)
+            await self.release.wait()
+
+        self.work = self.app.task(queue=self.queue)(work)
+        self.other = self.app.task(queue=self.queue, name="other")(work)
+
+    async def start(self, *names, **options):
+        for name in names:
+            await self.work.at(name, timeout=PATIENCE, **options).start(name)
 
 
 async def reasons_of(admin):
@@ -60,76 +75,17 @@ async def test_oldest_wait_is_found_in_any_group_and_priority(groups):
 
 
 @in_event_loop
-async def test_reads_of_a_count_do_not_grow_with_the_backlog(monkeypatch):
-    shop, reads = Shop(), collections.Counter()
-
-    async def read(self, start, end, limit, read=counting._TaskReader._read):
-        reads["rows"] += len(rows := await read(self, start, end, limit))
-        return rows
-
-    monkeypatch.setattr(counting._TaskReader, "_read", read)
-    async with run_app(shop.app, workers=1):
-        await shop.queue.pause()
-        totals = []
-        for numbers in range(50), range(50, 300):
-            await asyncio.gather(*(shop.start(str(number), group=str(number)) for number in numbers))
-            reads.clear()
-            assert (await shop.queue.status()).waiting == numbers.stop
-            totals.append(reads["rows"])
-        assert totals[0] == totals[1]
-
-
-@in_event_loop
 async def test_delayed_task_waits_once_it_is_due_even_without_a_worker():
     shop = Shop()
     async with quorate.aio.local() as client, shop.app.connect(client) as caller:
         async with shop.app.run(client):
             await shop.start("soon", after=100)
             await shop.start("late", after=1000)
-        store, now = ClusterStore(caller.client), caller.clock.now() + 130
-        census = await counting.take_census(caller.client, caller.watcher.table, PROGRAMS, store, None, now)
+        async with open_task_store(caller.client, None) as store:
+            now = caller.clock.now() + 130
+            census = await counting.take_census(caller.watcher.table, PROGRAMS, store, None, now, "quorate")
         [work] = census.tasks.values()
         assert (work.delayed, work.waiting, 30 <= work.oldest_wait < 130) == (1, 1, True)
-
-
-@in_event_loop
-async def test_tasks_are_counted_if_the_first_worker_stopped_before_it_had_built_their_index(monkeypatch):
-    monkeypatch.setattr(Builder, "wake", lambda self: None)
-    shop = Shop()
-    async with quorate.aio.local() as client:
-        async with shop.app.run(client):
-            await shop.queue.pause()
-            await shop.start("now")
-            await shop.start("later", after=1000)
-        async with open_admin(client, "shop") as admin:
-            document = await read_queues(admin)
-    [jobs], [note] = document["queues"], document["notes"]
-    assert (jobs["waiting"], jobs["delayed"]) == (1, 1)
-    assert note.startswith("executing, failed and stuck runs of work may be missing")
-
-
-@in_event_loop
-async def test_starts_that_the_relay_has_not_delivered_are_incoming(monkeypatch):
-    shop, is_open = Shop(), asyncio.Event()
-    async with run_app(shop.app, workers=1) as rig:
-
-        async def check_room(*, is_relayed):
-            await is_open.wait()
-
-        monkeypatch.setattr(rig.running.queues, "check_room", check_room)
-        await shop.queue.pause()
-        await shop.work.aenqueue_many((str(number),) for number in range(20))
-        await until(lambda: rig.running.client.count(prefix="incoming/"), 0)
-        assert len(await rig.running.store.entries(RELAY, "message", None, None, 100)) == 20
-        status = await shop.queue.status()
-        assert (status.incoming, status.waiting) == (20, 0)
-        is_open.set()
-
-        async def stages():
-            status = await shop.queue.status()
-            return status.incoming, status.waiting
-
-        await until(stages, (0, 20))
 
 
 @in_event_loop
@@ -137,10 +93,14 @@ async def test_longest_attempts_name_their_executors_and_ends_make_a_rate(monkey
     monkeypatch.setattr(counts, "SAMPLE_SECONDS", 0.0)
     shop = Shop()
     async with run_app(shop.app, workers=3) as rig, open_admin(rig.client, "shop") as admin:
-        await shop.start_elsewhere(rig)
+        await shop.start("x", "y", "z")
+        await until(lambda: len(shop.begun), 3)
         await shop.start("a", "b", "c")
         attempts = (await read_queues(admin, wants_fresh=True))["attempts"]
-        assert {one["id"]: one["worker"] for one in attempts} == {id: shop.places[id].name for id in shop.begun}
+        assert {one["id"]: one["worker"] for one in attempts} == {
+            id: worker.name for worker in rig.workers for _, id in worker.tasks.executor.attempts
+        }
+        assert len(attempts) == 3
         shop.release.set()
         await rig.settle()
         await rig.clock.advance(2)
@@ -153,7 +113,7 @@ async def test_longest_attempts_name_their_executors_and_ends_make_a_rate(monkey
 
 
 def census_of(at, waiting, **ended):
-    activities = {ord(worker): Activity({"jobs": count}, {}, []) for worker, count in ended.items()}
+    activities = {ord(worker): Activity({"work": count}) for worker, count in ended.items()}
     return Census(at, PROGRAMS, {"work": TaskCounts(waiting=waiting)}, [], activities)
 
 
@@ -206,7 +166,7 @@ async def test_ids_of_runs_do_not_outlast_their_count(monkeypatch):
     monkeypatch.setattr(counter, "PAUSE_SECONDS", 0.05)
     monkeypatch.setattr(counter, "LATE_SECONDS", 0.0)
     attempts = [counts.RunningAttempt(1.0, "work", "order 17", "jobs", "a")]
-    census = Census(10, PROGRAMS, {}, [], {1: Activity({}, {"work": 1}, attempts)})
+    census = Census(10, PROGRAMS, {}, [], {1: Activity({})}, attempts=attempts)
     history = QueueHistory()
     history.add(census, [1])
     assert "order 17" not in repr(vars(history))
@@ -303,7 +263,7 @@ async def test_health_names_a_queue_that_is_paused_behind_or_without_a_worker():
         assert reasons["queue_behind"].startswith("the queue pdf is behind: it has 1 waiting task, the oldest for ")
         assert reasons["queue_paused"] == "the queue pdf is paused, with 1 waiting task"
         assert reasons["queue_no_worker"].endswith("queue pdf: start one with `quorate app run MODULE:APP --queue pdf`")
-        await until(kinds, {"no_owner", "no_worker", *reasons})
+        await until(kinds, {"no_worker", *reasons})
 
 
 @in_event_loop
@@ -341,7 +301,7 @@ async def count_series(tasks):
     """Return the number of series of a worker in which each of so many tasks has ended once and waits once."""
     app, registry = q.App("large"), prometheus_client.CollectorRegistry()
     queue = app.queue("jobs")
-    functions = list(declare_tasks(app, range(tasks), slots=1, queue=queue).values())
+    functions = list(declare_tasks(app, range(tasks), queue=queue).values())
     app.enable_metrics(registry)
 
     def scrape():
@@ -361,7 +321,6 @@ async def count_series(tasks):
         await queue.pause()
         await asyncio.gather(*(function.at(timeout=PATIENCE).start(1) for function in functions))
         await until(is_counted)
-        assert total("quorate_app_slots") == tasks
         return len(scrape())
 
 

@@ -18,8 +18,9 @@ def rates_of(history):
 
 
 def add(history, at, *, starts=0, sessions=(1,), is_incoming_recent=True, **counts):
-    activities = {1: Activity({}, {}, [], {"jobs": starts})}
-    census = Census(at, PROGRAMS, {"work": TaskCounts(**counts)}, [], activities, 0.0, is_incoming_recent)
+    activities = {1: Activity({})}
+    recent = {"work": starts + counts.get("incoming", 0)} if is_incoming_recent else None
+    census = Census(at, PROGRAMS, {"work": TaskCounts(**counts)}, [], activities, 0.0, recent)
     history.add(census, sessions)
 
 
