@@ -57,7 +57,7 @@ def erase(workflow: str | None, yes: bool, store: str, as_json: bool, **target: 
         raise InvalidArgument("no run is selected: pass a WORKFLOW, or a filter such as --status completed")
 
     async def survey() -> Selection:
-        async with connect_runs(store, action="erase", name=filter.workflow, **target) as reader:
+        async with connect_runs(store, action="erase", workflow=filter.workflow, **target) as reader:
             with show_progress() as show:
                 selection = await select_runs(reader, filter, on_progress=lambda found: show(describe_search(found)))
             await report_omissions(reader, filter)

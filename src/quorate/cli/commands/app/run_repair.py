@@ -162,14 +162,14 @@ def _resume_one(
     from quorate.app.admin.runs import RunChanges, read_effects
 
     async def survey() -> tuple[str, list[Effects]]:
-        async with connect_runs(store, action="resume", name=name, **target) as reader:
+        async with connect_runs(store, action="resume", workflow=name, **target) as reader:
             workflow = await reader.workflow_of(name, id)
             if from_step is not None:
                 _check_resumable(await RunChanges(reader).report(workflow, id), from_step)
             return workflow, [effects async for effects in read_effects(reader, workflow, [id], from_step)]
 
     async def run() -> None:
-        async with connect_runs(store, action="resume", name=name, **target) as reader:
+        async with connect_runs(store, action="resume", workflow=name, **target) as reader:
             await RunChanges(reader).resume(workflow, id, from_step=from_step, deadline=deadline)
 
     workflow, surveyed = asyncio.run(survey())

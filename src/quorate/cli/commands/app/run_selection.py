@@ -94,14 +94,14 @@ def make_filter(workflow: str | None, conditions: dict[str, Any], id: str | None
 
 
 @contextlib.asynccontextmanager
-async def connect_runs(store: str, *, action: str = "", name: str = "", **target: Any) -> AsyncIterator[AppRuns]:
-    """Connect to an app, and open its runs. With an ``action``, first check that it can be taken for ``name``."""
+async def connect_runs(store: str, *, action: str = "", workflow: str = "", **target: Any) -> AsyncIterator[AppRuns]:
+    """Connect to an app, and open its runs. With an ``action``, first check that it can be taken for ``workflow``."""
     from quorate.app.admin.run_reader import open_runs
     from quorate.app.admin.runs import check_may_change
 
     async with connect_admin(**target) as admin:
         if action:
-            await check_may_change(admin, action, name)
+            await check_may_change(admin, action, workflow)
         async with open_runs(admin, store) as reader:
             yield reader
 

@@ -329,14 +329,14 @@ def end(workflow: str, id: str, yes: bool, store: str, as_json: bool, **target: 
     from quorate.app.admin.runs import RunChanges
 
     async def survey() -> tuple[str, str]:
-        async with connect_runs(store, action="end", name=workflow, **target) as reader:
+        async with connect_runs(store, action="end", workflow=workflow, **target) as reader:
             run = await RunChanges(reader).status(await reader.workflow_of(workflow, id), id)
         if run.ended is not None:
             raise InvalidArgument(f"{workflow} {id!r} has ended as {run.status}, so nothing was changed")
         return run.workflow, run.status
 
     async def run() -> None:
-        async with connect_runs(store, action="end", name=component, **target) as reader:
+        async with connect_runs(store, action="end", workflow=component, **target) as reader:
             await RunChanges(reader).end(component, id)
 
     component, status = asyncio.run(survey())
