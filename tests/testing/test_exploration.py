@@ -143,7 +143,7 @@ async def test_attempts_of_a_plain_step_overlap_in_threads():
     ],
 )
 @in_event_loop
-async def test_fault_reaches_a_task_that_another_worker_executes(fault, executions, outcome):
+async def test_fault_reaches_the_worker_that_executes_a_task(fault, executions, outcome):
     shop, trials = q.App("shop"), []
 
     @shop.task(queue=shop.queue("jobs", concurrency=1))
@@ -152,7 +152,7 @@ async def test_fault_reaches_a_task_that_another_worker_executes(fault, executio
 
     async def scenario(rig, log, release):
         await rig.settle()
-        await work.start(True)  # it fills the owner of both runs
+        await work.start(True)  # it fills one worker
         run = await work.start(False)
         with contextlib.suppress(q.Canceled):
             await run.result()
@@ -481,7 +481,7 @@ fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 exploration.PROGRESS_SECONDS = 0
 app = q.App("shown")
 
-@app.task(slots=1)
+@app.task
 async def act() -> None: ...
 
 async def scenario(rig):

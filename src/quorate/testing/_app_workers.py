@@ -25,8 +25,8 @@ from quorate.app.workflows.replay.program import StepContext
 from quorate.errors import QuorateError, RequestTimeout
 
 __all__ = [
-    "crash_instance", "drain_outboxes", "empty_store", "find_work", "flush_connections", "is_placed", "kill_worker",
-    "unplaced_components",
+    "count_task_changes", "crash_instance", "drain_outboxes", "empty_store", "find_work", "flush_connections",
+    "is_placed", "kill_worker", "let_tasks_catch_up", "unplaced_components",
 ]  # fmt: skip
 
 PING_SECONDS: Final = 30.0

@@ -1,7 +1,8 @@
 """Records the steps, calls, waits and messages (*points*) of one execution of a scenario, and injects faults at them.
 
-The injector hooks into runs through the ``Probe`` of their engine, and into message handlers through a middleware. The
-code at a point is paused until its fault has arrived, so the order of the two never depends on timing.
+The injector hooks into runs through the ``Probe`` of their engine, and into message handlers through a middleware. It
+follows the status of tasks in the rows that workers write. The code at a point is paused until its fault has arrived,
+so the order of the two never depends on timing.
 """
 
 from __future__ import annotations
@@ -13,18 +14,22 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Iterable, Iterator
 from typing import Any, Final, NamedTuple, final
 
-from quorate.app import App, CallInfo, RetryAfter
+from quorate.app import App, CallInfo, RetryAfter, Running
+from quorate.app.core.records.runs import RunRecord
 from quorate.app.core.records.wire import STEP
 from quorate.app.model.context import current
 from quorate.app.model.extensions import Proceed
 from quorate.app.runtime.activation import Activation
+from quorate.app.runtime.host import Host
 from quorate.app.runtime.invocation import Refused
+from quorate.app.tasks.row import TaskRow
 from quorate.app.workflows.machine.events import CancelRequest
 from quorate.app.workflows.machine.run import RunState
 from quorate.app.workflows.operations.driver import Driver
 from quorate.app.workflows.replay.replay import Step
 from quorate.errors import Moved, Unreachable
 from quorate.testing._app_workers import crash_instance
+from quorate.testing._task_attempts import TaskAttempt, find_attempts
 from quorate.testing.apps import AppRig
 from quorate.testing.findings import EventLog, Fault, describe_error
 
@@ -32,6 +37,9 @@ __all__ = ["Injector", "Point"]
 
 POLL_SECONDS: Final = 0.001
 WAIT_KINDS: Final = ("sleep", "signal", "child")
+
+type Target = Activation | TaskAttempt
+"""What a fault strikes."""
 
 
 class Point(NamedTuple):
@@ -92,11 +100,10 @@ class Injector:
     @contextlib.asynccontextmanager
     async def attach(self, rig: AppRig, apps: Iterable[App]) -> AsyncIterator[None]:
         """Watch the workers of a rig during a block."""
-        self._rig, rig._probe = rig, self
+        self._rig, rig._watch_engines = rig, self._watch_engines
         self._test_context = contextvars.copy_context()
         for worker in rig.workers:
-            if worker.engine is not None:
-                worker.engine.probe = self
+            self._watch_engines(worker)
         with contextlib.ExitStack() as stack:
             for app in apps:
                 app.extensions.middleware.append(self._around_message)
@@ -110,6 +117,12 @@ class Injector:
                     task.cancel()
                 await asyncio.gather(*self._lost_attempt_tasks, return_exceptions=True)
                 await asyncio.gather(*self._injection_tasks)
+
+    def _watch_engines(self, worker: Running) -> None:
+        if worker.engine is not None:
+            worker.engine.probe = self
+        if worker.tasks is not None:
+            worker.tasks.editor.listeners.append(self._note_row)
 
     # Points
 
@@ -148,21 +161,29 @@ class Injector:
                     self._injections_at_waits[activation] = self._start_injection(
                         self._inject(fault, point, activation)
                     )
-        if run.record is not None and self._statuses.get(run.shown) != run.record.status:
-            self._note_status(run)
+        if run.record is not None:
+            self._note_status(run.shown, run.id, run.record)
 
-    def _note_status(self, run: RunState) -> None:
-        record = run.record
-        self._statuses[run.shown] = record.status
-        self.stuck_reasons.pop(run.shown, None)
+    def _note_row(self, old: TaskRow | None, new: TaskRow) -> None:
+        shown = _show_task(new)
+        if not new.is_erased:
+            self._note_status(shown, new.id, new)
+        if new.ended is not None and shown in self._lost_attempts:  # it has ended between two attempts
+            self._start_injection(self._run_late_attempt(shown))
+
+    def _note_status(self, shown: str, id: str, record: RunRecord | TaskRow) -> None:
+        if self._statuses.get(shown) == record.status:
+            return
+        self._statuses[shown] = record.status
+        self.stuck_reasons.pop(shown, None)
         if record.status == "stuck":
-            self.stuck_reasons[run.shown] = f"{run.shown} is stuck at {record.line}: {record.reason}"
-            self.event_log.add(f"{run.shown} is stuck", record.line)
+            self.stuck_reasons[shown] = f"{shown} is stuck at {record.line}: {record.reason}"
+            self.event_log.add(f"{shown} is stuck", record.line)
             self.has_been_stuck.set()
         elif record.ended is not None:
-            self.event_log.add(f"{run.shown} ends as {record.status}")
-            if any(repr(id) in record.reason for id in self.canceled_run_ids):
-                self.canceled_run_ids.add(run.id)
+            self.event_log.add(f"{shown} ends as {record.status}")
+            if any(repr(canceled) in record.reason for canceled in self.canceled_run_ids):
+                self.canceled_run_ids.add(id)
 
     def delay_turn(self, activation: Activation) -> asyncio.Future[Any] | None:
         """Return a future that the run must await before its next commit, or None. See :class:`Probe`.
@@ -180,32 +201,49 @@ class Injector:
         """Run an attempt at a step, and inject the step's fault if it has one. See :class:`Probe`."""
         run = self._drivers[activation].run
         point = self._register_step(run, step)
-        lost = self._lost_attempts.pop(point, None)
-        overlapping = None if lost is None else lost()
         if step.is_compensation:
             self.stuck_reasons.pop(run.shown, None)
         try:
-            return await self._run_with_fault(point, activation, proceed, step)
+            return await self._run_step(point, activation, proceed, step)
         except Exception as error:
             if step.is_compensation and not isinstance(error, RetryAfter):
                 self.stuck_reasons[run.shown] = f"{point.subject} at {point.line} keeps raising {describe_error(error)}"
             raise
-        finally:
-            # For the fault "overlap", the lost worker's attempt must end before the run goes on to its next step.
-            if overlapping is not None:
-                await overlapping
 
     async def around_leased(self, task: str, id: str, step: Step, proceed: Proceed) -> Any:
-        """Run an attempt at a task that another worker owns. See :class:`Probe`."""
-        activation, driver = next(
-            (activation, driver)
-            for activation, driver in reversed(self._drivers.items())
-            if (driver.run.program.name, driver.run.id) == (task, id)
-        )
-        await _wait_until(lambda: driver.run.phase != "starting")
-        # A cancel reaches the owner's copy of the step first.
-        owners_steps = {} if driver.run.replay is None else driver.run.replay.steps
-        return await self.around(activation, owners_steps.get(step.key, step), proceed)
+        """Run an attempt at a task, and inject its fault if it has one. See :class:`Probe`."""
+        for target in find_attempts(self._rig.workers, (task, id)):
+            if (attempt := target.execution.attempt) is not None and attempt.step is step:
+                break
+        else:  # the worker has lost its claim, so the outcome will not count
+            return await proceed()
+        row = target.execution.claimed.row
+        shown = _show_task(row)
+        point = Point(f"{task}.{step.name}", "step", f"the step {step.name}() of {shown}", step.line, can_cancel=True)
+        point = self._register_point((shown, row.incarnation, row.generation), point)
+        try:
+            result = await self._run_step(point, target, proceed, step)
+        except BaseException as error:
+            if shown in self._lost_attempts and await attempt.is_last_failure(attempt.interruption or error):
+                await self._run_late_attempt(shown)
+            raise
+        await self._run_late_attempt(shown)
+        return result
+
+    async def _run_late_attempt(self, shown: str) -> None:
+        """Run the delayed attempt of the fault "late" at a task, if there is one."""
+        if (lost := self._lost_attempts.pop(shown, None)) is not None:
+            await lost()
+
+    async def _run_step(self, point: Point, target: Target, proceed: Proceed, step: Step) -> Any:
+        """Run an attempt. For the fault "overlap", the lost worker's attempt runs beside it, and ends before it."""
+        lost = self._lost_attempts.pop(point, None)
+        overlapping = None if lost is None else lost()
+        try:
+            return await self._run_with_fault(point, target, proceed, step)
+        finally:
+            if overlapping is not None:
+                await overlapping
 
     async def _around_message(self, call: CallInfo, proceed: Proceed) -> Any:
         invocation: Any = current.get()
@@ -226,25 +264,28 @@ class Injector:
                 return activation
         return None
 
-    async def _run_with_fault(
-        self, point: Point, activation: Activation, proceed: Proceed, step: Step | None = None
-    ) -> Any:
+    async def _run_with_fault(self, point: Point, target: Target, proceed: Proceed, step: Step | None = None) -> Any:
         """Run the code at a point, with its fault if it has one."""
         if (fault := self._take_fault(point)) is None:
             return await self._run_and_record(point, proceed)
         if fault.kind in ("overlap", "late"):
-            owner = point if fault.kind == "overlap" else self._drivers[activation].run.shown
+            owner = point if fault.kind == "overlap" else self._show_run(target)
             self._lost_attempts[owner] = self._capture_attempt(point, proceed)
         if fault.moment == "before" or fault.kind in ("overlap", "late"):
-            await self._apply_fault(fault, point, activation, step)
+            await self._apply_fault(fault, point, target, step)
             return await self._run_and_record(point, proceed)
         try:
             result = await self._run_and_record(point, proceed)
         except Exception:
-            await self._apply_fault(fault, point, activation, step)
+            await self._apply_fault(fault, point, target, step)
             raise
-        await self._apply_fault(fault, point, activation, step)
+        await self._apply_fault(fault, point, target, step)
         return result
+
+    def _show_run(self, target: Target) -> str:
+        if isinstance(target, TaskAttempt):
+            return _show_task(target.execution.claimed.row)
+        return self._drivers[target].run.shown
 
     async def _run_and_record(self, point: Point, proceed: Proceed, note: str = "") -> Any:
         try:
@@ -270,7 +311,7 @@ class Injector:
         task.add_done_callback(self._rig._faults.discard)
         return task
 
-    async def _apply_fault(self, fault: Fault, point: Point, activation: Activation, step: Step | None) -> None:
+    async def _apply_fault(self, fault: Fault, point: Point, target: Target, step: Step | None) -> None:
         """Inject a fault into the step, call or message handler that awaits this method.
 
         Returns only if that code should continue after the fault. Otherwise it raises, or waits to be interrupted.
@@ -278,52 +319,60 @@ class Injector:
         if fault.kind == "error":
             self.event_log.add_fault(fault, point.subject, point.line)
             raise RetryAfter(0) if step is not None else Refused(Unreachable("explore() has injected this error"))
-        injection = self._start_injection(self._inject(fault, point, activation))
+        injection = self._start_injection(self._inject(fault, point, target))
         # The step's timeout may cancel this wait while the new worker starts. Keep waiting, because the delay comes
         # from the fault, and not from the step's code.
         while step is not None and fault.kind in ("move", "deploy") and not injection.done():
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.shield(injection)
         await asyncio.shield(injection)
-        if fault.kind == "cancel":
+        if fault.kind == "cancel" and not isinstance(target, TaskAttempt):
             assert step is not None, "only a run is canceled"
-            run = self._drivers[activation].run
+            run = self._drivers[target].run
             await _wait_until(lambda: run.replay is None or run.replay.is_canceled or run.replay.is_ending)
             if not step.is_abandoned:  # the workflow has shielded the step from the cancel
                 return
         if fault.kind not in ("move", "deploy"):
             await asyncio.Future()  # wait until the crash or the cancel interrupts this task
 
-    async def _inject(self, fault: Fault, point: Point, activation: Activation) -> None:
-        """Cause a fault, and return when it has reached the instance."""
+    async def _inject(self, fault: Fault, point: Point, target: Target) -> None:
+        """Cause a fault, and return when it has reached its target."""
         self.event_log.add_fault(fault, point.subject, point.line)
-        rig, host = self._rig, self._rig._host_of(activation)
-        if fault.kind in ("crash", "overlap", "late") and self._crash_leased_attempt(activation):
-            return
-        if host is None:  # the scenario itself has just ended the instance, as with rig.crash()
+        if isinstance(target, TaskAttempt):
+            await self._inject_into_task(fault, target)
+        else:
+            await self._inject_into_instance(fault, target)
+
+    async def _inject_into_instance(self, fault: Fault, activation: Activation) -> None:
+        if (host := self._rig._host_of(activation)) is None:  # the scenario has just ended it, as with rig.crash()
             return
         if fault.kind == "cancel":
             self.canceled_run_ids.add(self._drivers[activation].run.id)
             with contextlib.suppress(Moved):  # the scenario has just moved the run itself
                 await self._drivers[activation].inject(CancelRequest())
         elif fault.kind in ("move", "deploy"):
-            workers = [worker for worker in rig.workers if fault.kind == "deploy" or worker.host is host]
-            workers.sort(key=lambda worker: worker.host is not host)  # an executor would wait for its paused attempt
-            moving = self._start_injection(rig._replace_workers(workers))
-            await _wait_until(lambda: activation.ending is not None or moving.done())
+            await self._replace_worker(fault, host, lambda: activation.ending is not None)
         else:
             await crash_instance(host, activation)
 
-    def _crash_leased_attempt(self, activation: Activation) -> bool:
-        """If another worker than its owner executes a task, let that worker lose the attempt, and return True."""
-        driver = self._drivers.get(activation)
-        attempt = driver.attempt_at(driver.run.program.task_key) if driver is not None and driver.run.is_task else None
-        if attempt is None or attempt.entry.runner is None:
-            return False
-        for worker in self._rig.workers:
-            if worker.engine is not None:
-                worker.engine.detached.forget(attempt.entry.runner.token)
-        return True
+    async def _inject_into_task(self, fault: Fault, attempt: TaskAttempt) -> None:
+        host, execution = attempt.worker.host, attempt.execution
+        if host is None or attempt.worker not in self._rig.workers:  # the scenario has just killed the worker
+            return
+        if fault.kind == "cancel":
+            self.canceled_run_ids.add(execution.claimed.row.id)
+            await attempt.cancel()
+        elif fault.kind in ("move", "deploy"):
+            await self._replace_worker(fault, host, lambda: execution.is_worker_stopping)
+        else:
+            await attempt.crash()
+
+    async def _replace_worker(self, fault: Fault, host: Host, has_arrived: Callable[[], bool]) -> None:
+        """Begin to replace one worker, or all in a deployment. Return when that has reached the paused code."""
+        workers = [worker for worker in self._rig.workers if fault.kind == "deploy" or worker.host is host]
+        workers.sort(key=lambda worker: worker.host is not host)  # the others may wait for the paused code
+        moving = self._start_injection(self._rig._replace_workers(workers))
+        await _wait_until(lambda: has_arrived() or moving.done())
 
     def _capture_attempt(self, point: Point, proceed: Proceed) -> Callable[[], asyncio.Task[None]]:
         """Return a function that runs the current attempt's code later, like a worker that is wrongly presumed dead."""
@@ -340,6 +389,10 @@ class Injector:
             return self._lost_attempt_tasks[-1]
 
         return start
+
+
+def _show_task(row: TaskRow) -> str:
+    return f"{row.task} {row.id!r}"
 
 
 def _step_identity(run: RunState, step: Step) -> Hashable:

@@ -30,7 +30,6 @@ from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
 from quorate.app.state.store import StateStore
 from quorate.app.workflows.operations.control import export_journal
-from quorate.app.workflows.operations.driver import Probe
 from quorate.client.urls import is_postgres
 from quorate.errors import ConfigError, InvalidArgument, RequestTimeout, Unreachable
 from quorate.testing._app_workers import (
@@ -45,6 +44,7 @@ from quorate.testing._app_workers import (
     let_tasks_catch_up,
     unplaced_components,
 )
+from quorate.testing._task_attempts import TaskAttempt, find_attempts
 
 __all__ = ["AppRig", "ManualClock", "run_app"]
 
@@ -141,7 +141,8 @@ class AppRig:
         """The app that the next worker to start will run."""
         self._create_worker = run
         self._always_replays = replays
-        self._probe: Probe | None = None
+        self._watch_engines: Callable[[Running], None] | None = None
+        """Lets :func:`explore` hook into a new worker before it executes anything."""
         self._faults: set[asyncio.Task[Any]] = set()
         """The faults that :func:`explore` is injecting."""
         self._numbers = itertools.count(1)
@@ -267,25 +268,39 @@ class AppRig:
     def worker_of(self, component: Component[Any] | AnyHandle) -> Running:
         """Return the worker that owns a key: ``rig.worker_of(Cart.at("anna"))``.
 
+        For a task, return the worker that executes it, or the oldest worker with that task if none does.
+
         ``component`` is a reference or the handle of a run. Raises InvalidArgument for anything else, and Unreachable
         if no worker owns the key.
         """
         reference = _reference_of(component)
+        name = reference.definition.name
+        for attempt in self._find_attempts(reference):
+            return attempt.worker
         for worker in self.workers:
-            if worker.host is not None and (reference.definition.name, reference.slot) in worker.host.owned:
+            has_task = worker.tasks is not None and name in worker.tasks.offers
+            if has_task or (worker.host is not None and (name, reference.slot) in worker.host.owned):
                 return worker
         raise Unreachable(f"no worker owns {reference!r}: start one with `await rig.start_worker()`")
+
+    def _find_attempts(self, reference: Reference) -> list[TaskAttempt]:
+        definition = reference.definition
+        return (
+            list(find_attempts(self.workers, (definition.name, reference.key.decode()))) if definition.is_task else []
+        )
 
     async def crash(self, component: Component[Any] | AnyHandle) -> None:
         """Discard an instance as the death of its worker would: ``await rig.crash(Cart.at("anna"))``.
 
         Its running call is interrupted, and ``on_deactivate`` is not called. The next call or reminder activates the
         key from its stored state; a singleton or a daemon is activated at once. The run of a workflow is replayed, and
-        repeats the steps that were interrupted.
+        repeats the steps that were interrupted. A task that is executing loses its attempt, and gets another one.
 
         ``component`` is a reference or the handle of a run. Raises InvalidArgument for anything else.
         """
         reference = _reference_of(component)
+        for attempt in self._find_attempts(reference):
+            await attempt.crash()
         for host in [worker.host for worker in self.workers if worker.host is not None]:
             owned = host.owned.get((reference.definition.name, reference.slot))
             if owned is not None and reference.key in owned.activations:
@@ -334,7 +349,9 @@ class AppRig:
 
     def _set_up_engine(self, worker: Running) -> None:
         assert worker.engine is not None, "only a worker with workflows calls this"
-        worker.engine.replays_always, worker.engine.probe = self._always_replays, self._probe
+        worker.engine.replays_always = self._always_replays
+        if self._watch_engines is not None:
+            self._watch_engines(worker)
 
     async def _replace_workers(self, workers: list[Running]) -> None:
         """Start a successor for each of these workers, and let them hand their slots over, as a deployment does."""
