@@ -1,4 +1,4 @@
-"""While two versions of an app run, the worker that stores a task need not understand it."""
+"""While two versions of an app run, the worker that serves requests to a task need not understand it."""
 
 import contextlib
 import types
@@ -9,7 +9,6 @@ import quorate.aio
 import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, Gate, until
-from quorate.testing._app_workers import crash_instance
 
 
 class Declined(Exception):
@@ -28,7 +27,7 @@ def old_app(argument_type):
 
 @contextlib.asynccontextmanager
 async def two_versions(old_argument_type, plan, executor_app=None, **options):
-    """Start a task of the new version, give it to an owner of the old version, and let a new worker execute it."""
+    """Start a task of the new version, and let a new worker execute it beside an old one."""
     app, gate, attempts = q.App("shop"), Gate(), []
     queue = app.queue("jobs")
     app.error(Declined)
@@ -44,15 +43,15 @@ async def two_versions(old_argument_type, plan, executor_app=None, **options):
             raise OSError("down")
         return "done"
 
-    async with quorate.aio.local() as client, app.connect(client), contextlib.AsyncExitStack() as stack:
+    async with quorate.aio.local() as client, app.connect(client) as caller, contextlib.AsyncExitStack() as stack:
         run = work.at("one", timeout=PATIENCE)
         async with app.run(client, name="first"):
             await run.start(plan)
-        owner = await stack.enter_async_context(old_app(old_argument_type).run(client, name="old", queues=["default"]))
-        await until(lambda: len(owner.host.owned))
-        await stack.enter_async_context((executor_app or app).run(client, name="new", labels=["new"]))
-        yield types.SimpleNamespace(run=run, owner=owner, gate=gate, attempts=attempts)
-        await until(lambda: len(owner.host.owned))
+        await stack.enter_async_context(old_app(old_argument_type).run(client, name="old", queues=["default"]))
+        new = await stack.enter_async_context((executor_app or app).run(client, name="new", labels=["new"]))
+        await until(lambda: "new" in caller.watcher.table.workers)
+        caller.caller._servers.avoid(new.name)
+        yield types.SimpleNamespace(run=run, gate=gate, attempts=attempts)
 
 
 async def status_of(run):
@@ -82,22 +81,27 @@ async def test_task_ends_with_the_error_of_a_newer_worker(old_argument_type, pla
 
 
 @in_event_loop
-async def test_older_owner_loads_a_task_that_a_newer_worker_executes():
-    async with two_versions(int, "wait") as trial:
-        await trial.gate.reached()
-        await crash_instance(trial.owner.host, trial.owner.host.owned["work", 0].activations[b"one"])
-        assert await status_of(trial.run) == "running"
-        trial.gate.open()
-        assert (await trial.run.result(timeout=PATIENCE), trial.attempts) == ("done", [1])
-
-
-@in_event_loop
-async def test_cancel_passes_through_an_older_owner():
+async def test_cancel_passes_through_an_older_worker():
     async with two_versions(int, "wait") as trial:
         await trial.gate.reached()
         await trial.run.cancel()
         await until(lambda: status_of(trial.run), "canceled")
         assert trial.gate.cancellations == 1
+
+
+@in_event_loop
+async def test_start_goes_to_a_worker_with_the_callers_parameters():
+    app = q.App("shop")
+
+    @app.task(queue=app.queue("jobs"))
+    async def work(plan: str, urgent: bool = False) -> bool:
+        return urgent
+
+    async with quorate.aio.local() as client, contextlib.AsyncExitStack() as stack:
+        for number in range(3):
+            await stack.enter_async_context(old_app(str).run(client, name=f"old{number}", queues=["default"]))
+        async with app.run(client), app.connect(client):
+            assert await work.at(timeout=PATIENCE).execute("now", urgent=True) is True
 
 
 @in_event_loop

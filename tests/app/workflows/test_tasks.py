@@ -345,6 +345,5 @@ async def test_arguments_evolve_as_those_of_a_step():
             with pytest.raises(Unsupported, match="would drop"):
                 await resize.start("lost", sharpen=True)
             await until(lambda: status_of(before.at("w")), "stuck")
-        async with new.run(client):
-            await resize.at("w", timeout=PATIENCE).resume()
+        async with new.run(client):  # which retries the stuck run
             assert await resize.at("w").execute("waits", 800) == "waits 800 False"

@@ -237,7 +237,7 @@ class Caller(BaseCaller):
 
     def find_owner(self, definition: Definition, slot: Slot) -> Claim | None:
         """Return the claim of a slot. For a task, return one that stands for the worker to ask."""
-        return self._servers.choose(definition.name) if definition.is_task else self._table.claim(definition.name, slot)
+        return self._servers.choose(definition) if definition.is_task else self._table.claim(definition.name, slot)
 
     async def _wait_for_owner(self, outgoing: Outgoing) -> None:
         if outgoing.reference.definition.is_task:
@@ -256,7 +256,7 @@ class Caller(BaseCaller):
 
     async def _choose_server(self, outgoing: Outgoing) -> None:
         """Connect to a worker for a request to a task, and make it the request's ``successor``."""
-        servers, task, failed = self._servers, outgoing.reference.definition.name, outgoing.owner
+        servers, task, failed = self._servers, outgoing.reference.definition, outgoing.owner
         if isinstance(outgoing.refusal, Indeterminate):  # see tasks/service/requests.py
             outgoing.call.extra = outgoing.call.extra or Extra()
             outgoing.call.extra.inherited = 1

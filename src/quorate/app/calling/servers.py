@@ -7,6 +7,7 @@ to another one after an error, or if that worker falls silent. All requests to t
 from __future__ import annotations
 
 import asyncio
+import functools
 import math
 import time
 from typing import Final, final
@@ -15,6 +16,7 @@ from quorate.app.common.entropy import random_id
 from quorate.app.core._core import Outgoing
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.slots import Claim
+from quorate.app.model.definition import Definition
 from quorate.app.placement.table import Table, Worker
 from quorate.app.transport.peers import TICK_SECONDS, Peer, Peers
 from quorate.errors import ConnectionLost
@@ -40,30 +42,33 @@ class Servers:
         self._requests: dict[Outgoing, Peer] = {}
         """The requests that may be in flight, and that another worker could serve."""
 
-    def choose(self, task: str) -> Claim | None:
+    def choose(self, task: Definition) -> Claim | None:
         """Return the worker to ask, or None if no worker declares the task."""
         return self._find_choice(task)[0]
 
-    def has_alternative(self, task: str) -> bool:
+    def has_alternative(self, task: Definition) -> bool:
         """Return whether more than one worker declares a task."""
         return self._find_choice(task)[1]
 
-    def _find_choice(self, task: str) -> tuple[Claim | None, bool]:
+    def _find_choice(self, task: Definition) -> tuple[Claim | None, bool]:
         if self._chosen_at != self._table.worker_changes or time.monotonic() > self._valid_until:
             since = time.monotonic() - AVOID_SECONDS
             self._failed_at = {name: at for name, at in self._failed_at.items() if at > since}
             self._valid_until = min(self._failed_at.values(), default=math.inf) + AVOID_SECONDS
             self._choices, self._chosen_at = {}, self._table.worker_changes
-        if (choice := self._choices.get(task)) is None:
-            workers = [worker for worker in self._table.workers.values() if task in worker.offers]
-            best = min(workers, key=self._rank, default=None)
-            choice = self._choices[task] = best and Claim(best.name, best.session, 0), len(workers) > 1
+        if (choice := self._choices.get(task.name)) is None:
+            workers = [worker for worker in self._table.workers.values() if task.name in worker.offers]
+            best = min(workers, key=functools.partial(self._rank, task), default=None)
+            choice = self._choices[task.name] = best and Claim(best.name, best.session, 0), len(workers) > 1
         return choice
 
-    def _rank(self, worker: Worker) -> tuple[float, bool, bool, str]:
+    def _rank(self, task: Definition, worker: Worker) -> tuple[float, bool, bool, bool, str]:
+        # During a deployment, a worker with other parameters may refuse a start.
+        start, offer = task.methods.get("start"), worker.offers[task.name].task
+        has_other_code = start is not None and offer is not None and offer.signature != start.signature
         is_here = self._peers.here is not None and self._peers.here.name == worker.name
         failed_at = self._failed_at.get(worker.name, -math.inf)
-        return failed_at, not is_here, worker.leaving, fingerprint(self._salt, worker.name)
+        return failed_at, has_other_code, not is_here, worker.leaving, fingerprint(self._salt, worker.name)
 
     def avoid(self, worker: str) -> None:
         """Prefer other workers for a while."""

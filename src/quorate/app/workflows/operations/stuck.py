@@ -37,7 +37,8 @@ async def count_stuck_runs(table: Table, runtime: Runtime) -> dict[str, WorkCoun
                 return table.explain_no_host(workflow) or "the index of its runs is not complete yet"
         return await _count(workflow, runtime)
 
-    return await read_each(workflows_of(table), count)
+    tasks = {name for name, offer in table.offers() if offer.task is not None}
+    return await read_each([name for name in workflows_of(table) if name not in tasks], count)
 
 
 async def _count(workflow: str, runtime: Runtime) -> WorkCount | str:
