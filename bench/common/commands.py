@@ -24,6 +24,7 @@ SUBJECTS = {
         "fleet": ("fleet.parts:main", "costs with 4 to 100 workers; ceilings of a queue; placement of 1,000 workers"),
         "task-life": ("components.task_life:main", "writes, processor time, keys and WAL of a task; waits in a burst"),
         "drain": ("components.drain:main", "a backlog of tasks with concurrency=8, and a limit that never binds"),
+        "endurance": ("components.endurance:main", "minutes of tasks on PostgreSQL, also beside an open transaction"),
         "sizing": ("components.sizing:main", "memory or disk for the history of tasks, by rate and retention"),
         "app-stores": ("components.app_stores:main", "state in PostgreSQL, next to plain asyncpg, and as it grows"),
         "indexes": ("components.indexes:main", "indexes: their cost in a call, searches and builds"),
