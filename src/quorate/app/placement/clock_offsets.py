@@ -44,7 +44,3 @@ class ClockOffsets:
     def of(self, worker: str) -> float:
         """Return the offset of a worker."""
         return self.by_worker.get(worker, 0.0)
-
-    def of_owner(self, table: Table, component: str, key: bytes) -> float:
-        """Return the offset of the worker that owns a key."""
-        return self.of(owner_of(table, component, key)) if self.lowest or self.highest else 0.0

@@ -12,8 +12,7 @@ Pure: the table is fed with rows and events. All its rows share one prefix, so t
     live/drains/<worker>                a worker that has to hand over all its slots
     live/pauses/queue/<queue>           empty; no worker begins a task of that queue
     live/pauses/task/<task>             empty; the same for one task
-    live/stalls/<worker>                the name of a worker that has found it stalled; owned by that one's session
-    live/incoming                       a format; the app has enqueued a task, so workers host the relay of such tasks
+    live/incoming                       a format; the app has enqueued a task through the cluster
     live/certificates/<number>          a certificate for connections between workers, if they are encrypted
     live/imported                       when the state was last imported, in seconds since 1970
 """
@@ -72,7 +71,6 @@ INDEXES: Final = "live/indexes/"
 CORDONS: Final = "live/cordons/"
 DRAINS: Final = "live/drains/"
 PAUSES: Final = "live/pauses/"
-STALL_MARKS: Final = "live/stalls/"
 HAS_INCOMING: Final = "live/incoming"
 CERTIFICATES: Final = "live/certificates/"
 IMPORTED: Final = "live/imported"
@@ -254,16 +252,13 @@ class Table:
         self.drains: set[str] = set()
         self.pauses: set[str] = set()
         """The rows under ``PAUSES``, without that prefix."""
-        self.stall_marks: dict[str, str] = {}
-        """The author of each worker's stall mark; see ``tasks/dispatch/stall_marks.py``."""
-        self._stall_changes = 0
         self.has_incoming = False
         """Whether the row ``HAS_INCOMING`` exists."""
         self.certificates: dict[int, bytes] = {}
         self.index_rows: dict[str, tuple[bytes, int]] = {}
         """The value and the revision of each component's row under ``INDEXES``."""
         self.placement_changes = 0
-        """Number of changes of anything but claims, processes, indexes and stall marks."""
+        """Number of changes of anything but claims, processes and indexes."""
         self.worker_changes = 0
         """Like ``placement_changes``, but without writes of plans. Only these changes can affect all components."""
         self.component_changes = 0
@@ -304,11 +299,6 @@ class Table:
         self._last_changes[component] = self.component_changes = self.component_changes + 1
         self._last_changes.move_to_end(component)
 
-    @property
-    def roster_changes(self) -> tuple[int, int]:
-        """A value that changes with ``worker_changes``, and with the stall marks."""
-        return self.worker_changes, self._stall_changes
-
     def locate(self, address: Address) -> Address:
         """Return a stored address with its current slot, which a migration may have changed."""
         declaration = self.declarations.get(address.component)
@@ -348,10 +338,6 @@ class Table:
             process = msgspec.json.decode(value, type=WorkerProcess)
             self.processes[name[len(PROCESSES) :]] = msgspec.structs.replace(process, revision=revision)
             self.process_changes += 1
-            return
-        if name.startswith(STALL_MARKS):
-            self.stall_marks[name[len(STALL_MARKS) :]] = value.decode()
-            self._stall_changes += 1
             return
         self.placement_changes += 1
         self.worker_changes += not name.startswith(PLANS)
@@ -405,10 +391,6 @@ class Table:
         if name.startswith(PROCESSES):
             self.processes.pop(name[len(PROCESSES) :], None)
             self.process_changes += 1
-            return
-        if name.startswith(STALL_MARKS):
-            self.stall_marks.pop(name[len(STALL_MARKS) :], None)
-            self._stall_changes += 1
             return
         self.placement_changes += 1
         self.worker_changes += 1

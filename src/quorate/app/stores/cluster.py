@@ -31,7 +31,7 @@ from quorate.aio import Client
 from quorate.api import op
 from quorate.app.common.batches import read_each
 from quorate.app.core._core import FULL_COMMITS, GROUP_BYTES_MAX, BaseClusterStore, encode_entry, entry_row
-from quorate.app.core.records.runs import BACKLOG, ERASURE, erasure_name
+from quorate.app.core.records.runs import ERASURE, erasure_name
 from quorate.app.core.records.slots import Declaration, Slot, SlotId, claim_key
 from quorate.app.state.base_store import BaseStore
 from quorate.app.state.store import (
@@ -369,8 +369,6 @@ class ClusterStore(BaseClusterStore, BaseStore):
         prefix, read = _index_folder(range.component), self._range_back if reverse else self._range
         rows = await read(prefix + range.start, prefix + range.end, limit)
         entries = [_split_position(row.key[len(prefix) :], row.value) for row in rows]
-        if not range.index and range.start.startswith(BACKLOG):  # a dispatcher needs neither heads nor a seal
-            return [Match(*entry, b"") for entry in entries], b""
         names = [_head_row(Address(range.component, 0, key)) for _, key in entries]
         *heads, seal = await self._values([*names, _seal_row(range.component, range.index)])
         return [Match(*entry, head) for entry, head in zip(entries, heads, strict=True)], seal

@@ -1,6 +1,6 @@
 """Definitions for the tasks that only other workers declare, as during a deployment.
 
-A dispatcher and the relay need no code of a task, so they serve those tasks too. They pass its arguments on undecoded.
+A stored message, such as the start by a schedule, needs no code of its task. The outbox passes its arguments on.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from quorate.app.placement.table import Table
 from quorate.app.tasks.service.component import TaskRuns
 from quorate.app.workflows.journal.records import StartOptions
 
-__all__ = ["DefinitionsWithStandIns", "is_stand_in", "stand_in_definition"]
+__all__ = ["DefinitionsWithStandIns", "stand_in_definition"]
 
 
 class _StandIn(TaskRuns):
@@ -35,11 +35,6 @@ def stand_in_definition(task: str, declaration: Declaration) -> Definition:
 
     declarer = Declarer("", Extensions(), no_runtime)
     return Definition(declarer, type(task, (_StandIn,), {}), declaration, is_internal=True)
-
-
-def is_stand_in(definition: Definition) -> bool:
-    """Return whether a definition is one of :func:`stand_in_definition`."""
-    return issubclass(definition.cls, _StandIn)
 
 
 @final

@@ -30,7 +30,7 @@ def record_of(row: TaskRow, limit: str = "") -> RunRecord:
         generation=row.generation, repairs=row.repairs, group=row.group, priority=row.priority, deadline=row.deadline,
         begins=row.due if is_delayed else None, is_queued=is_delayed, is_cancel_by_deadline=row.cancel == "deadline",
         is_cancel_by_parent=row.cancel == "parent" and row.state != "completed", creator=row.creator,
-        stage=_STAGES.get(row.state), enqueued=row.enqueued, row=row.source, origin=row.origin,
+        stage=_STAGES.get(row.state), due=row.due, enqueued=row.enqueued, row=row.source, origin=row.origin,
     )  # fmt: skip
 
 

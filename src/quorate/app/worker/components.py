@@ -79,9 +79,9 @@ class WorkerComponents:
         setup.runtime.threads.has_session = self.host.is_alive
         binding.trust_owned_slots(self._owns)
 
-        self.receivers: Final = DefinitionsWithStandIns(definitions, table) if setup.has_tasks else definitions
+        receivers = DefinitionsWithStandIns(definitions, table) if setup.has_tasks else definitions
         signals = DeclaredSignals(setup.watcher, clock)
-        self.outbox: Final = Outbox(self.receivers, table, setup.caller, self.problems, signals)
+        self.outbox: Final = Outbox(receivers, table, setup.caller, self.problems, signals)
         scheduler.register(Reminders(self.host, self.poison), self.outbox, Sweeps())
         self.expiry: Final = ExpiryScan(self.host, table, setup.client)
         if setup.app._schedules:

@@ -13,8 +13,8 @@ import msgspec
 from quorate.app.core.records.call_id import CallOrigin
 
 __all__ = [
-    "BACKLOG", "BLOCKED", "END", "ERASURE", "INPUT", "JOURNAL", "NEXT_OWNER", "SCHEMA", "TIMER", "VERSION",
-    "AttemptFailure", "AttemptToken", "Error", "FirstAttempt", "Holder", "JournalEntry", "Kind", "PatchAnchor",
+    "BLOCKED", "END", "ERASURE", "INPUT", "JOURNAL", "NEXT_OWNER", "SCHEMA", "TIMER", "VERSION",
+    "AttemptFailure", "AttemptToken", "Error", "Holder", "JournalEntry", "Kind", "PatchAnchor",
     "Repair", "RunHead", "RunRecord", "Stage", "Status", "erasure_name", "is_erasure", "is_for_next_owner",
 ]  # fmt: skip
 
@@ -38,8 +38,6 @@ It makes the next owner of the slot load the run. Such a reminder never counts a
 """
 ERASURE: Final = b"~"
 """The name prefix of the reminder that erases an ended run. The due time follows, so that names sort by time."""
-BACKLOG: Final = b"queue/"
-"""The name prefix of the index rows of tasks that wait; see ``workflows/journal/backlog.py``."""
 BLOCKED: Final = "blocked: "
 """The prefix of the failure text of an attempt that could not insert or read its step's row in ``quorate_marks``.
 
@@ -89,18 +87,6 @@ class AttemptToken(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
     """The id of the worker's process. If it is empty, the attempt ends with the session."""
 
 
-class FirstAttempt(msgspec.Struct, frozen=True, array_like=True):
-    """Where and when a task was first given out. It stands for the first item of the task's output.
-
-    The state is "lost" if that attempt's worker has died. It is "void" if the attempt has stored its own item, or has
-    never begun.
-    """
-
-    worker: str
-    started: float
-    state: Literal["current", "lost", "void"] = "current"
-
-
 class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     """A step or another event of a run. Once ``position`` is nonzero, ``value`` or ``error`` holds its outcome."""
 
@@ -143,7 +129,7 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     generation: int = 0
     """The ``generation`` of the run when the step got its id."""
     runner: AttemptToken | None = None
-    """Identifies an attempt in another worker: one that has taken the task, or a former owner of the run."""
+    """Identifies an attempt in a former owner of the run."""
     cancels_tasks: bool = False
     """For a cancel: whether it cancels every asyncio task. See ``workflows/journal/old_rules.py``."""
     resumed: float = 0.0
@@ -287,25 +273,18 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True, gc=False
     format: int = 0
     """The format in which this incarnation began, or 0 for an old one; see ``workflows/journal/old_rules.py``."""
     stage: Stage | None = None
-    """Where an open task is; see ``workflows/machine/run.py``. The next three fields are also only for tasks."""
-    ticket: int = 0
-    """Identifies the task's present stay in the backlog, or is 0 if the task is not there."""
     due: float = 0  # only the default object itself is left out of the stored form, and there is just one 0
-    """The time from which the task may be attempted. It is also the task's position within its group."""
-    lost_at: float = 0.0
-    """When the owner last noticed that an attempt's worker was gone. From then on, attempts are watched for crashes."""
-    first_attempt: FirstAttempt | None = None
-    """Only for a task of Django."""
+    """These two are never stored. In the view of a task's row, they say where it is, and when it may be attempted."""
     traceback: str = ""
     """Set while the run is stuck because ``run()`` has raised an error."""
     first_parent: tuple[str, bytes, str, str] | None = None
     """The first of the ``parents``: its workflow, id, incarnation and subscription."""
     enqueued: float | None = None
-    """When the run was enqueued or written to an outbox."""
+    """When the run was written to an outbox."""
     holder: Holder | None = None
     """The process that may be running attempts that the journal does not show, if any."""
     row: bytes = b""
-    """The row of ``enqueue`` or of an outbox that started the run; see delivery/row_starts.py."""
+    """The row of an outbox that started the run; see delivery/row_starts.py."""
     is_cancel_by_parent: bool = False
     """Whether only the parent's ``execute()`` has set ``cancel``. If so, the parent's ``resume()`` withdraws it."""
     origin: CallOrigin | None = None

@@ -198,7 +198,7 @@ class Execution(Site):
         step.key, step.policy, step.method = program.task_key, queued.policy, program.method(queued.policy)
         step.arguments, step.headers, step.is_abandoned = _NO_ARGUMENTS, row.headers, is_canceled
         entry = None if row.entry is None else replace(row.entry)
-        attempt = self.attempt = Attempt(self, row, instance, step, entry, bool(row.lost_at), self._tickets, None)
+        attempt = self.attempt = Attempt(self, row, instance, step, entry, bool(row.lost_at), self._tickets)
         self._executor.started[row.task] += 1
         attempt.task = self.engine.start_eagerly(attempt.run())
 

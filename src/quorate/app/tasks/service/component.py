@@ -53,6 +53,7 @@ PARENTS_MAX: Final = 500
 """How many runs may wait for one task. They are all in its row. Starts of the task may take only half of the places."""
 RESULT_GRACE_SECONDS: Final = 1.0
 """For so long after a run's end, a caller that was between two requests gets the outcome even if the run is erased."""
+OVERDUE_SECONDS: Final = 1.0
 _NO_OPTIONS: Final = StartOptions()
 
 
@@ -194,7 +195,15 @@ class TaskRuns(Component[str]):
     async def status(self) -> WorkflowStatus:
         """Return the status."""
         status = view.status_of(row := self._require(await self._find()), self._limit)
-        return status if row.ended is not None or row.reason else replace(status, reason=self._parts.explain_wait(row))
+        return status if row.ended is not None or row.reason else replace(status, reason=self._explain_wait(row))
+
+    def _explain_wait(self, row: TaskRow) -> str:
+        if (reason := self._parts.explain_wait(row)) or row.claim is None:
+            return reason
+        policy = self.__quorate_program__.task_step.policy  # only the executing worker knows more about its thread
+        if policy.is_plain and self._parts.now() > row.claim.at + policy.timeout + OVERDUE_SECONDS:
+            return f"its thread in the worker {row.claim.worker} still runs after its limit of {policy.timeout:g} s"
+        return ""
 
     @stream
     async def result(self, seconds: float) -> AsyncIterator[JournalEntry]:

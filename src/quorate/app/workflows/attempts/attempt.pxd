@@ -21,7 +21,7 @@ cdef class Attempt(AttemptResult):
     cdef public object task
     cdef readonly bint is_executing, is_stopped
     cdef Site _site
-    cdef object _id, _permit, _tickets, _trial, _acquired_pool, _observer_callbacks
+    cdef object _id, _tickets, _trial, _acquired_pool, _observer_callbacks
     cdef bint _is_abandoned, _is_interruptible, _is_storing_items, _has_timed_out
 
     cdef _succeed(self, bytes value)

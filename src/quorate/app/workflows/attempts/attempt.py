@@ -12,7 +12,6 @@ import asyncio
 import functools
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextvars import ContextVar
 from typing import Any, Final
 
 import msgspec
@@ -38,7 +37,6 @@ from quorate.app.state.runs import HOLD_SECONDS, caller_of
 from quorate.app.stats.run_errors import log_run_error
 from quorate.app.values.exceptions import free_locals, is_from_stop_signal, is_outage_or_refusal
 from quorate.app.values.tracebacks import format_traceback
-from quorate.app.workflows.attempts.admission import AttemptPermit
 from quorate.app.workflows.attempts.emitter import Emitter
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.transaction import Obstacle, StepMistake, StepTransaction
@@ -51,7 +49,7 @@ from quorate.app.workflows.replay.program import STORED_BYTES_MAX, Program
 from quorate.app.workflows.replay.replay import Fault, describe_different_arguments, is_workflow
 from quorate.errors import CallFailed, InvalidArgument, QuorateError, RunCanceled, Unreachable
 
-__all__ = ["Attempt", "Site", "current_attempt"]
+__all__ = ["Attempt", "Site"]
 
 BUSY_KEY_WAIT_SECONDS: Final = HOLD_SECONDS / 2
 """How long a call may wait in its receiver's queue while other calls to the same key run.
@@ -63,14 +61,11 @@ _split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _ENCODED_NONE: Final = msgspec.msgpack.encode(None)
 _UNSTORABLE_ERRORS: Final = (CallFailed, *ENCODING_ERRORS)
 
-current_attempt: Final[ContextVar[Attempt]] = ContextVar("quorate.attempt")
-"""Set only for a task that reports its own attempts, as Django's do."""
-
 
 class Site:
-    """A run as its attempts see it. ``running.py`` implements it for the run's owner, and for other workers.
+    """A run as its attempts see it. ``running.py`` implements it for workflows, and ``tasks/execution/`` for tasks.
 
-    In other workers, ``activation`` and ``stored`` are None. They execute only tasks, which need neither.
+    For a task, ``activation`` and ``stored`` are None.
     """
 
     __slots__ = ("activation", "engine", "extensions", "program", "stored", "value_max")
@@ -100,6 +95,10 @@ class Site:
         """That worker's asyncio tasks, for work that outlasts an attempt."""
         return self.engine.tasks
 
+    def may_begin(self) -> bool:
+        """Return whether an attempt that has had to wait may still begin."""
+        return True
+
     def prepare_trial(self, step_id: str, note: TrialNote) -> Trial:
         """Return the trial of an attempt that is watched for a crash."""
         raise NotImplementedError
@@ -122,18 +121,18 @@ class Attempt(AttemptResult):
 
     ``entry`` is the step's journal entry, or None if it has none yet. ``is_inherited`` says that the step may have been
     running when a worker died. ``tickets`` hold the permits that the step needs for its ``limit=`` or ``concurrency=``.
-    A task has a ``permit`` of its queue too. All are released when the attempt ends.
+    They are released when the attempt ends.
     """
 
     __slots__ = (
         "_acquired_pool", "_has_timed_out", "_id", "_is_abandoned", "_is_interruptible", "_is_storing_items",
-        "_observer_callbacks", "_permit", "_site", "_tickets", "_trial", "instance", "is_executing", "is_stopped",
+        "_observer_callbacks", "_site", "_tickets", "_trial", "instance", "is_executing", "is_stopped",
         "step", "task",
     )  # fmt: skip
 
     def __init__(
         self, site: Site, record: RunRecord, instance: Any, step: Step, entry: JournalEntry | None, is_inherited: bool,
-        tickets: Sequence[Ticket], permit: AttemptPermit | None,
+        tickets: Sequence[Ticket],
     ) -> None:  # fmt: skip
         now = site.engine.now()
         arguments = step.arguments if len(step.arguments) <= STORED_BYTES_MAX else b""
@@ -160,7 +159,6 @@ class Attempt(AttemptResult):
         """The run that this attempt belongs to, with its engine, program and stored state."""
         self._id = (record.incarnation, step.key, entry.generation)
         self._tickets = tickets
-        self._permit = permit
         # Whether the run no longer awaits the step. This is a copy, because ``step.is_abandoned`` is also set when the
         # run is removed from memory, which must not affect this attempt.
         self._is_abandoned = step.is_abandoned
@@ -209,11 +207,6 @@ class Attempt(AttemptResult):
     def step_id(self) -> str:
         """What ``q.step_id()`` returns in this attempt."""
         return compute_step_id(*self._id)
-
-    @property
-    def warning(self) -> str:
-        """Describes a thread of this run that is still running past its time limit, or is empty."""
-        return self._site.engine.runtime.threads.describe_overdue(f"{self._site.program.name} {self.instance.id!r}")
 
     @property
     def site(self) -> Site:
@@ -284,8 +277,6 @@ class Attempt(AttemptResult):
                 try:
                     if step.kind != "step":
                         await self._run_call()
-                    elif self._permit is not None and not self._permit.begin():
-                        pass  # the task returns to the backlog
                     elif self._can_start_at_once() or await self._wait_for_start():
                         context = self._open_context()
                         try:
@@ -321,8 +312,6 @@ class Attempt(AttemptResult):
         finally:
             for ticket in self._tickets:
                 ticket.release()
-            if self._permit is not None:
-                self._permit.release()
             site.on_end(self)
 
     async def _finish_failed_attempt(self) -> None:
@@ -470,7 +459,7 @@ class Attempt(AttemptResult):
             await site.engine.await_session()  # or the run would try again and again until the worker drops it
             return False
         self.entry.started = site.engine.now()
-        return self._permit is None or self._permit.is_valid
+        return site.may_begin()
 
     def _set_trial_note(self, note: TrialNote) -> None:
         """Copy ``note`` to the journal entry. ``level`` counts the workers in a row that died running the step."""
@@ -642,8 +631,6 @@ class Attempt(AttemptResult):
             # and calls ticket.start(), whose time a rate limit takes as the start of the step.
             proceed = functools.partial(self._report_start_and_proceed, proceed)
         if program.outputs:
-            if program.queued is not None:
-                current_attempt.set(self)
             emitter = Emitter(site.engine, site.stored, self.instance.id, step, context, lambda: self.is_stopped)
             proceed = functools.partial(emitter.run, proceed, functools.partial(self._store_last_items, context))
         if (call := extensions.describe("step", program.name, self.instance.id, step.name, step.headers)) is None:

@@ -1,8 +1,7 @@
 """The attempts that execute in this worker, but do not belong to a run that is loaded here.
 
-An attempt is detached if it is a task from a queue, if its run has moved, or if it was *kept* running when a failed
-commit or a lost session unloaded its run. ``handover.py`` has the code with which a run's owner finds such an attempt
-and fetches its result.
+An attempt is detached if its run has moved, or if it was *kept* running when a failed commit or a lost session unloaded
+its run. ``handover.py`` has the code with which a run's owner finds such an attempt and fetches its result.
 """
 
 from __future__ import annotations
@@ -79,8 +78,6 @@ class Collected(msgspec.Struct):
     entry: JournalEntry | None = None
     fault: tuple[str, str] | None = None
     """If the attempt makes the run stuck, the reason and the line of code."""
-    warning: str = ""
-    """For the status of the run: describes a thread that still runs after its time limit."""
     setback: AnySetback | None = None
 
 
@@ -97,8 +94,6 @@ class LocalAttempt(Protocol):
     def fault(self) -> Fault | None: ...
     @property
     def setback(self) -> AnySetback | None: ...
-    @property
-    def warning(self) -> str: ...
     @property
     def has_result(self) -> bool: ...
     def abandon(self) -> None: ...
@@ -126,7 +121,6 @@ class KeptResult:
     """The result of an attempt that had ended before it was detached. It implements :class:`LocalAttempt`."""
 
     can_outlast_session: Final = True
-    warning: Final = ""
 
     def __init__(self, result: AttemptResult, done: asyncio.Future[None]) -> None:
         self.entry, self.has_result = result.entry, result.has_result
@@ -198,7 +192,7 @@ class DetachedAttempts:
         if not attempt.task.done():
             await asyncio.wait([attempt.task], timeout=max(until - time.monotonic(), 0.0))
         if not attempt.task.done():
-            return Collected(is_running=True, warning=attempt.warning)
+            return Collected(is_running=True)
         fault = None if attempt.fault is None else (attempt.fault.reason, attempt.fault.line)
         return Collected(False, attempt.entry if attempt.has_result else None, fault, setback=attempt.setback)
 

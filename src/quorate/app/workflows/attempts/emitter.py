@@ -26,15 +26,14 @@ RETRY_SECONDS: Final = 0.1
 class Emitter:
     """Stores the output items of one attempt.
 
-    One batch is in flight at a time, and items that arrive meanwhile form the next batch. ``stored`` is None for
-    a task that this worker has taken from another owner.
+    One batch is in flight at a time, and items that arrive meanwhile form the next batch.
     """
 
     def __init__(
-        self, engine: Engine, stored: StoredRun | None, run_id: str, step: Step, context: StepContext,
+        self, engine: Engine, stored: StoredRun, run_id: str, step: Step, context: StepContext,
         is_stopped: Callable[[], bool],
     ) -> None:  # fmt: skip
-        self._output_log = None if stored is None else stored.outputs
+        self._output_log = stored.outputs
         self._run_key = run_id.encode()
         self._engine = engine
         self._stored = stored
@@ -132,7 +131,7 @@ class Emitter:
     async def _send(self, items: list[tuple[str, bytes]]) -> bool:
         """Store a batch, directly or through the run's current owner. Return False if the run has too many items."""
         stored, arguments = self._stored, (self._step.key, self._attempt_id, self._sent_count, items)
-        if stored is not None and stored.outputs is not None and stored.state.refusal is None:
+        if stored.outputs is not None and stored.state.refusal is None:
             return await stored.outputs.append(*arguments)
         definition, key = self._engine.definitions[self._context.program.name], self._run_key
         run = self._engine.caller.reference(definition, key, definition.slot_of(key), SEND_TIMEOUT_SECONDS)

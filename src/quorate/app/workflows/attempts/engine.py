@@ -25,7 +25,6 @@ from quorate.app.placement.absences import Absences
 from quorate.app.placement.clock_offsets import owner_of
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.host import Host
-from quorate.app.workflows.attempts.admission import PermitSource, StepPool
 from quorate.app.workflows.attempts.detached import DetachedAttempts, Origin, token_of
 from quorate.app.workflows.attempts.failing import Failures
 from quorate.app.workflows.attempts.permits import Parking
@@ -43,6 +42,13 @@ LOADING_RUNS_MAX: Final = 32
 FINISH_POLL_SECONDS: Final = 0.02
 STOP_NOTICE_POLLS: Final = 50
 """Counting polls, and not time, gives a stalled event loop the chance to handle its own stop signal."""
+
+
+class StepPool(Protocol):
+    """Threads or child processes. An attempt reserves one before its timeout begins, or gets an Obstacle."""
+
+    async def acquire(self, step: str) -> None: ...
+    def release(self) -> None: ...
 
 
 class BusyRun(Protocol):
@@ -113,9 +119,6 @@ class Engine:
         }
         """For each workflow, the threads that run its plain ``def`` steps, or its child processes (``process=True``).
         """
-        self.queues: PermitSource | None = None
-        """Set if the app has tasks, and its store can keep their backlog."""
-        self._last_ticket = 0
         self.step_failures = {program: Failures() for program in programs}
         self.run_failures = {program: Failures() for program in programs}
         self.run_starts = dict.fromkeys(programs, 0)
@@ -128,16 +131,6 @@ class Engine:
         dispatcher.scheduler.register(self.retention)
         for program in programs:
             program.check_types()
-
-    @property
-    def has_queues(self) -> bool:
-        """Whether tasks wait in the backlog."""
-        return self.queues is not None
-
-    def new_ticket(self) -> int:
-        """Return a rising number. It follows the system's clock, so it orders tasks while a test's clock stands."""
-        self._last_ticket = max(self._last_ticket + 1, int(time.time() * 1e6))
-        return self._last_ticket
 
     def new_holder(self) -> Holder | None:
         """See :class:`Surroundings`."""

@@ -1,9 +1,9 @@
 """Lets a run's owner get the result of an attempt that runs in another worker, the *runner*.
 
-The runner is a former owner of the run, or a worker that has taken a task from its queue. Its name, its process and a
-token are stored in the step's journal entry. The owner sends the token to the runner to ask for the result, replaces
-the journal entry with the result, and then tells the runner to forget the attempt. The token identifies one attempt,
-and is no longer in the journal afterward. So only that attempt's result is accepted, and only once.
+The runner is a former owner of the run. Its name, its process and a token are stored in the step's journal entry. The
+owner sends the token to the runner to ask for the result, replaces the journal entry with the result, and then tells
+the runner to forget the attempt. The token identifies one attempt, and is no longer in the journal afterward. So only
+that attempt's result is accepted, and only once.
 
 An owner that loses a run unexpectedly cannot store tokens. The run's record names that owner as the *holder*. The next
 owner, which may be the same worker, asks the holder for the tokens of the attempts that it has kept, and stores them.
@@ -53,7 +53,6 @@ class RemoteAttempt(AttemptResult):
         assert action.entry.runner is not None, "it has a token"
         super().__init__(action.key, action.entry, has_result=False)
         self.is_stopped = False
-        self.warning = ""
         self._engine = engine
         self._on_end = on_end
         self._epoch = epoch
@@ -93,7 +92,6 @@ class RemoteAttempt(AttemptResult):
                 await engine.watcher.change(RETRY_SECONDS)
                 continue
             answer = Collected() if is_absent else await self._request_result()
-            self.warning = answer.warning
             if not answer.is_running:
                 self.entry = answer.entry or msgspec.structs.replace(self.entry, runner=None)
                 self.has_result, self.fault = answer.entry is not None, answer.fault and Fault(*answer.fault)

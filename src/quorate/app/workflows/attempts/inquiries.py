@@ -54,11 +54,9 @@ class Inquiries:
                 detached.confirm(origin.runner.token)
 
     async def _ask(self, origin: Origin) -> Interest:
+        if not origin.runner.process:  # this attempt ends with its session
+            return "awaited"
         definition = self._engine.definitions[origin.workflow]
         run = self._engine.caller.reference(definition, origin.key, definition.slot_of(origin.key), REQUEST_SECONDS)
-        if origin.runner.process:
-            interest: Interest = await run.interest_in(origin.step, origin.runner.token, origin.holder)
-            return interest
-        # This attempt ends with its session. Only the owner of a task can tell that it is unwanted before then.
-        is_awaited = "awaits_attempt" not in definition.methods or await run.awaits_attempt(origin.runner)
-        return "awaited" if is_awaited else "unwanted"
+        interest: Interest = await run.interest_in(origin.step, origin.runner.token, origin.holder)
+        return interest

@@ -15,5 +15,5 @@ cdef class RunningAttempts(Site):
     cdef object _driver
 
     cpdef use_holder(self, holder)
-    cpdef start(self, Step step, instance, entry, bint is_inherited, permit)
+    cpdef start(self, Step step, instance, entry, bint is_inherited)
     cpdef release_permits_except(self, keys)

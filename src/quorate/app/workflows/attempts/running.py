@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Protocol, TypeAlias
 
 import msgspec
@@ -12,7 +12,6 @@ from quorate.app.core.records.runs import Holder, JournalEntry
 from quorate.app.delivery.poison import Trial, TrialNote
 from quorate.app.limits.client import Ticket
 from quorate.app.runtime.activation import Activation
-from quorate.app.workflows.attempts.admission import AttemptPermit, Lease
 from quorate.app.workflows.attempts.attempt import Attempt, Site
 from quorate.app.workflows.attempts.detached import KeptResult, LocalAttempt, Origin
 from quorate.app.workflows.attempts.engine import Engine
@@ -24,7 +23,7 @@ from quorate.app.workflows.machine.events import AttemptResult
 from quorate.app.workflows.replay.program import Program
 from quorate.errors import QuorateError
 
-__all__ = ["AnyAttempt", "LeasedRun", "RunningAttempts"]
+__all__ = ["AnyAttempt", "RunningAttempts"]
 
 AnyAttempt: TypeAlias = Attempt | RemoteAttempt
 
@@ -33,36 +32,6 @@ class EntryWriter(Protocol):
     """The part of :class:`Driver` through which attempts write to the journal."""
 
     async def store_entry(self, attempt: AnyAttempt, entry: JournalEntry) -> bool: ...
-
-
-class LeasedRun(Site):
-    """A task that this worker has taken from another owner. ``send_entry`` has that owner store a journal entry.
-
-    ``epoch`` stands for this worker's session in trial notes.
-    """
-
-    def __init__(
-        self, engine: Engine, program: Program, lease: Lease, epoch: int,
-        send_entry: Callable[[JournalEntry], Awaitable[None]],
-    ) -> None:  # fmt: skip
-        Site.__init__(self, engine, program, None, None, lease.value_max)  # type: ignore[arg-type]
-        self._epoch, self._lost_at = epoch, lease.record.lost_at
-        self._send_entry = send_entry
-
-    def prepare_trial(self, step_id: str, note: TrialNote) -> Trial:
-        """See :class:`Site`."""
-        return self.engine.poison.prepare_at(self._epoch, self._lost_at, step_id, note)
-
-    async def store_entry(self, attempt: Attempt) -> bool:
-        """See :class:`Site`. If the attempt is not the current one, the owner refuses with an error."""
-        await self._send_entry(attempt.entry)
-        return True
-
-    def on_end(self, attempt: Attempt) -> None:
-        """Do nothing: the owner asks for the result."""
-
-    def on_error(self, attempt: Attempt, error: QuorateError) -> None:
-        """Do nothing: the owner deals with its own store."""
 
 
 class RunningAttempts(Site):
@@ -109,17 +78,13 @@ class RunningAttempts(Site):
             holding_runs[holder] = self
         self.holder = holder
 
-    def start(
-        self, step: Step, instance: object, entry: JournalEntry | None, is_inherited: bool, permit: AttemptPermit | None
-    ) -> None:
+    def start(self, step: Step, instance: object, entry: JournalEntry | None, is_inherited: bool) -> None:
         """Run an attempt until it first waits, or queue its step for a permit.
 
         Call this outside of any asyncio task.
         """
         tickets: Sequence[Ticket] | None = ()
-        if permit is not None:
-            tickets = permit.tickets
-        elif step.kind == "step" and (step.policy.limit is not None or step.policy.concurrency):
+        if step.kind == "step" and (step.policy.limit is not None or step.policy.concurrency):
             permits = self._adopt_permits() if self.permits is None else self.permits
             if is_inherited:
                 # Remember that the step may have been running when a worker died. The state machine forgets that if the
@@ -135,7 +100,7 @@ class RunningAttempts(Site):
                 return
             is_inherited = step.key in permits.inherited
             permits.inherited.discard(step.key)
-        attempt = Attempt(self, self.stored.record, instance, step, entry, is_inherited, tickets or (), permit)
+        attempt = Attempt(self, self.stored.record, instance, step, entry, is_inherited, tickets or ())
         self.by_key[step.key] = attempt
         attempt.task = self.engine.start_eagerly(attempt.run())
 
@@ -147,7 +112,7 @@ class RunningAttempts(Site):
     def prepare_trial(self, step_id: str, note: TrialNote) -> Trial:
         """See :class:`Site`."""
         slot = self.stored.state.key.slot
-        return self.engine.poison.prepare_at(slot.epoch, max(slot.since, self.stored.record.lost_at), step_id, note)
+        return self.engine.poison.prepare_at(slot.epoch, slot.since, step_id, note)
 
     async def store_entry(self, attempt: Attempt) -> bool:
         """See :class:`Site`."""

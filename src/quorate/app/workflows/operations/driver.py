@@ -540,7 +540,7 @@ class Driver:
         assert self._attempts is not None, "the run is active"
         if (holder := self.run.record.holder) is not self._attempts.holder:
             self._attempts.use_holder(holder)
-        self._attempts.start(action.step, action.replay.instance, action.entry, action.is_inherited, None)
+        self._attempts.start(action.step, action.replay.instance, action.entry, action.is_inherited)
 
     def _interrupt_attempt(self, action: actions.AbandonAttempt | actions.StopAttempt) -> None:
         if (

@@ -18,7 +18,7 @@ import msgspec
 
 from quorate.app.core._core import StepContext
 from quorate.app.core.records.failures import ENCODING_ERRORS
-from quorate.app.core.records.runs import FirstAttempt, JournalEntry, RunRecord
+from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.limits.limit import Limit
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
@@ -110,8 +110,6 @@ class QueuedStep(NamedTuple):
     """Takes the input of a run, and returns the declared task, its name, and its arguments by name."""
     child: Any = None
     """With ``process=True``, the object that a child process imports and calls; see ``tasks/children/child.py``."""
-    encode_first: Callable[[FirstAttempt], bytes] | None = None
-    """Set if the task's output lists its attempts. Returns the item for an attempt that only the record has."""
 
 
 @final
