@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import math
+import random
 
 import pytest
 from msgspec.structs import replace
@@ -169,13 +170,69 @@ async def test_work_does_not_grow_beside_an_open_transaction(postgres, measured_
 
 
 @in_event_loop
+async def test_new_store_skips_lanes_in_which_it_never_sees_a_row(postgres, measured_url, monkeypatch):
+    monkeypatch.setattr(f"{DRIVER}.floors.SECONDS_PER_STEP", PATIENCE)
+    monkeypatch.setattr(f"{DRIVER}.floors.SECONDS_MAX", 10 * PATIENCE)
+    async with open_table(measured_url) as store, open_table(measured_url) as winner, open_transaction(postgres):
+
+        async def look():
+            assert (await store.survey(["work"], None, 9)).lanes == [Lane(0, "b", "work")]
+
+        await winner.insert([new_row(f"{group}{n}", group=group) for group in "ac" for n in range(1000)])
+        await winner.insert([new_row("live", group="b")])
+        for group in "ac":
+            await claim_rows(winner, 1000, group=group)
+        await look()
+        await look()
+        assert await count_reads(store, look) < 100
+
+        await store.insert([new_row("lost", group="c")])
+        assert Lane(0, "c", "work") in (await store.survey(["work"], None, 9)).lanes
+        await claim_rows(winner, 1, group="c")
+        await claim_rows(store, 1, group="c")
+        assert await count_reads(store, lambda: claim_rows(store, 1, group="c")) < 100
+
+
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))])
+@in_event_loop
+async def test_floors_hide_no_row_that_their_store_has_written(postgres, monkeypatch, seed):
+    """Each scan counts as costly, and floors expire at random."""
+    generator, numbers = random.Random(seed), itertools.count()
+    monkeypatch.setattr(f"{DRIVER}.floors.STEPS_MIN", 0)
+    monkeypatch.setattr(f"{DRIVER}.floors.SECONDS_PER_STEP", PATIENCE)
+    lanes = list(itertools.starmap(Lane, itertools.product((1, 0), ("", "a", "b"), ("other", "work"))))
+    waiting = {lane: [] for lane in lanes}
+    async with open_table(postgres.store_url()) as store:
+        for _ in range(200):
+            priority, group, task = lane = generator.choice(lanes)
+            if (choice := generator.random()) < 0.3:
+                due = NOW + generator.randrange(9)
+                row = new_row(f"{next(numbers)}", task=task, priority=priority, group=group, due=due)
+                await store.insert([row])
+                waiting[lane] = sorted([*waiting[lane], row], key=lambda row: (row.due, row.number))
+            elif choice < 0.6:
+                rows = await claim_rows(store, 2, tasks=(task,), priority=priority, group=group)
+                assert ids(rows) == [row.id for row in waiting[lane][:2]]
+                del waiting[lane][:2]
+            elif choice < 0.9:
+                start, limit = generator.choice([None, lane[:2]]), generator.choice([2, 99])
+                following = lanes[0 if start is None else lanes.index(Lane(priority, group, "other")) :]
+                expected = [lane for lane in following if waiting[lane]]
+                survey = await store.survey(["work", "other"], start, limit)
+                assert (survey.lanes, survey.is_complete) == (expected[:limit], len(expected) <= limit)
+            else:
+                for floor in store._floors._floors.values():
+                    floor.expires *= generator.randrange(2)
+
+
+@in_event_loop
 async def test_idle_store_finds_a_row_below_its_floor_without_a_notification(postgres):
     url = postgres.store_url()
     async with open_table(url) as store, open_table(url) as other, open_transaction(postgres):
         await store.insert([new_row(f"{number}") for number in range(1001)])
         await claim_rows(store, 1000)
         (last,) = await claim_rows(store, 1)
-        assert store._floors
+        assert store._floors._floors
         await other.insert([replace(last.row, id="early", state="waiting", claim=None, due=NOW - 1)])
         news = await asyncio.wait_for(store.wait_for_rows(["work"], store._lanes.mark()), PATIENCE)
         assert (list(news.lanes), ids(await claim_rows(store, 9))) == ([Lane(0, "", "work")], ["early"])

@@ -28,7 +28,7 @@ from quorate.postgres.pool import Pool, PooledConnection
 
 __all__ = ["WAKE_RANGE", "Listener", "Moment", "channel_of", "encode_news", "lane_news", "time_news"]
 
-WAKE_RANGE: Final[Range] = ("wake_at", b"")
+WAKE_RANGE: Final[Range] = ("", b"wake_at")
 PAYLOAD_BYTES_MAX: Final = 7999
 NEWS_KEPT: Final = 256
 WAIT_SECONDS: Final = 5.0
@@ -130,9 +130,8 @@ class Listener:
         """Note new positions. No positions stand for any."""
         self._news.append(positions)
         self._news_count += 1
-        if self._floors:
-            for range, position in positions.items():
-                self._floors.lower(range, position)
+        for range, position in positions.items():
+            self._floors.lower(range, position)
         for waiter, is_wanted in self._waiters.items():
             if not positions or any(map(is_wanted, positions)):
                 _wake(waiter)

@@ -54,7 +54,7 @@ from quorate.app.tasks.stores.postgres.columns import (
     lane_prefix,
     values_of,
 )
-from quorate.app.tasks.stores.postgres.floors import Floors, Range
+from quorate.app.tasks.stores.postgres.floors import Floors, Span
 from quorate.app.tasks.stores.postgres.news import (
     WAKE_RANGE,
     Listener,
@@ -78,7 +78,6 @@ _STATES_BY_STATUS: Final[Mapping[Status, tuple[State, ...]]] = {
     "queued": ("delayed",), "running": ("waiting", "executing", "retrying"), "stuck": ("stuck",),
     "completed": ("completed",), "failed": ("failed",), "canceled": ("canceled",),
 }  # fmt: skip
-_AFTER_ALL_PLACES: Final = b"\xff" * 9
 _NO_CHANGES: Final = (None,) * 13
 _NO_WANTS: Final = (None,) * 8
 _EXCHANGE_RESULTS: Final = 6
@@ -220,24 +219,27 @@ class PostgresTaskStore:
 
     async def survey(self, tasks: Collection[str], start: tuple[int, str] | None, limit: int) -> Survey:
         """See :class:`TaskStore`."""
-        mark, floors = self._lanes.mark(), self._floors
-        ranges = _split_at_floors(floors, tasks, b"" if start is None else lane_prefix(*start))
+        mark, first = self._lanes.mark(), b"" if start is None else lane_prefix(*start)
         records: list[Any] = []
-        if ranges:
-            names, lows, highs, _ = zip(*ranges, strict=True)
-            # A lane can be in two ranges, so the limit counts it twice.
-            most = limit + 1 + sum(is_below_floor for *_, is_below_floor in ranges)
+        if spans := self._floors.plan_survey(tasks, first):
+            names, lows, highs, _ = zip(*spans, strict=True)
+            most = limit + 1 + sum(span.is_below_floor for span in spans)  # a lane can be in two spans
             records = await self._select("survey_tasks", names, lows, highs, most, is_hint=True)
         prefixes: set[tuple[bytes, str]] = set()
         turns = {}
         for number, head, steps, turn in records:
-            task, low, _, is_below_floor = ranges[number - 1]
-            prefix = low if head is None else head[:-TAIL_BYTES]
-            if (prefix, task) not in prefixes and (head is not None or is_below_floor):
-                is_from_floor = not is_below_floor and low[:-TAIL_BYTES] == prefix
-                floors.end_scan((task, prefix), low if is_from_floor else None, head, steps)
-            if head is not None:
+            task, low, high, is_below_floor = span = spans[number - 1]
+            prefix = None if head is None else head[:-TAIL_BYTES]
+            if is_below_floor:
+                self._floors.end_scan((task, low), None, head, steps)
+            elif prefix is None:
+                if start is None or low != first:  # each start would give another gap
+                    self._floors.note_empty(span, steps)
+            elif (prefix, task) not in prefixes:
+                self._floors.end_scan((task, prefix), low if low[:-TAIL_BYTES] == prefix else None, head, steps)
+            if prefix is not None:
                 prefixes.add((prefix, task))
+                spans[number - 1] = Span(task, end_of_lane(prefix), high)
             if turn is not None:
                 turns[task] = turn
         lanes = [decode_lane(task, prefix) for prefix, task in sorted(prefixes)[:limit]]
@@ -247,7 +249,7 @@ class PostgresTaskStore:
         """See :class:`TaskStore`."""
         assert isinstance(since, Moment), "the mark is from this driver"
         with self._lanes.in_use():
-            while (lanes := await self._lanes.wait(since, lambda lane: lane[0] in tasks and bool(lane[1]))) is None:
+            while (lanes := await self._lanes.wait(since, lambda lane: lane[0] in tasks)) is None:
                 since, survey = self._lanes.mark(), await self.survey(tasks, None, LOOK_LANES)
                 if survey.lanes:
                     return News(survey.lanes if survey.is_complete else None, since)
@@ -255,12 +257,12 @@ class PostgresTaskStore:
 
     async def find_due(self, index: TimeIndex, until: float, limit: int) -> tuple[list[Stored], float | None, Mark]:
         """See :class:`TaskStore`."""
-        mark, begin = self._times.mark(), self._floors.begin_scan((index, b""))
+        mark, begin = self._times.mark(), self._floors.begin_scan(("", index.encode()))
         low = -math.inf if begin is None else decode_time(begin)
         if not (records := await self._select("due_tasks", index, low, until, limit)):
             return [], None, mark
         first = until if records[0]["at"] is None else min(records[0]["at"], until)
-        self._floors.end_scan((index, b""), begin, encode_time(first), records[0]["steps"])
+        self._floors.end_scan(("", index.encode()), begin, encode_time(first), records[0]["steps"])
         if len(records) > 1:
             self._times.expect_more()
         return list(map(decode_stored, records[:-1])), records[-1]["at"], mark
@@ -337,6 +339,7 @@ class _ClaimScan:
         prefixes = [lane_prefix(want.priority, want.group) for want in wants]
         self._lanes = [(task, prefix) for want, prefix in zip(wants, prefixes, strict=True) for task in want.tasks]
         self._begins = list(map(floors.begin_scan, self._lanes))
+        self._recent = list(map(floors.last_written.get, self._lanes))
         self.arguments: Final = (
             self._revision, claim.worker.encode(), _encode_claim(claim), [want.count for want in wants],
             [len(want.tasks) for want in wants], list(map(end_of_lane, prefixes)), [task for task, _ in self._lanes],
@@ -347,32 +350,12 @@ class _ClaimScan:
         self, data: list[bytes] | None, sizes: list[int], have_more: list[bool | None],
         heads: list[bytes | None] | None, steps: list[int] | None,
     ) -> list[Claimed]:  # fmt: skip
-        for scan in zip(self._lanes, self._begins, heads or (), steps or (), strict=True):
-            self._floors.end_scan(*scan)
+        scans = zip(self._lanes, self._begins, heads or (), self._recent, steps or (), strict=True)
+        for lane, begin, head, recent, count in scans:
+            self._floors.end_scan(lane, begin, head or recent, count)
         claim, revision = self._claim, self._revision
         rows = (Stored(replace(decode_row(one), state="executing", claim=claim), revision) for one in data or ())
         return [
             Claimed(sorted(itertools.islice(rows, size), key=lambda one: (one.row.due, one.row.number)), bool(has_more))
             for size, has_more in zip(sizes, have_more, strict=True)
         ]
-
-
-def _split_at_floors(floors: Floors, tasks: Collection[str], start: bytes) -> list[tuple[str, bytes, bytes, bool]]:
-    """Return the ranges of places that a survey reads: their task, their bounds, and whether they are below a floor.
-
-    The places below a floor are left out, unless it has expired. They then get a range of their own.
-    """
-    known: defaultdict[str, list[tuple[Range, bytes]]] = defaultdict(list)
-    for lane, position in sorted(floors.positions()):
-        if lane[1] and lane[1] >= start:
-            known[lane[0]].append((lane, position))
-    ranges = []
-    for task in dict.fromkeys(tasks):
-        low = start
-        for lane, position in known.get(task, ()):
-            ranges.append((task, low, lane[1], False))
-            if floors.begin_scan(lane) is None:
-                ranges.append((task, lane[1], position, True))
-            low = position
-        ranges.append((task, low, _AFTER_ALL_PLACES, False))
-    return ranges
