@@ -3,22 +3,21 @@
 import asyncio
 import collections
 import contextlib
+import itertools
 import threading
-import types
 
+import msgspec
 import pytest
 
 import quorate.aio
 import quorate.app as q
 from app.support.event_loop import in_event_loop
-from app.support.fault_rig import PATIENCE, Link, until
-from quorate import ConfigError, InvalidArgument, Unreachable
-from quorate.app.core.records.slots import Offer, TaskOffer
+from app.support.fault_rig import PATIENCE, until
+from quorate import ConfigError, Indeterminate, InvalidArgument
 from quorate.app.model.context import current
-from quorate.app.tasks.dispatch import execution, link, messenger
-from quorate.app.tasks.dispatch.roster import Roster
-from quorate.app.tasks.intake import headroom
-from quorate.app.workflows.attempts import handover, inquiries
+from quorate.app.tasks.execution import lanes, loop, permits
+from quorate.app.tasks.stores import headroom
+from quorate.app.tasks.stores.interface import Change
 from quorate.cli.commands.app.workers import WorkerSettings, worker_command
 from quorate.testing import run_app
 
@@ -55,13 +54,6 @@ class Shop:
     async def start(self, *names, **options):
         return [await self.work.at(name, timeout=PATIENCE, **options).start(name) for name in names]
 
-    async def start_elsewhere(self, rig):
-        """Fill three workers with long tasks of one owner. Return one of those runs that another worker executes."""
-        names = [f"long{number}" for number in range(100)]
-        runs = await self.start(*[name for name in names if self.work.at(name).run.slot == 0][:3])
-        await until(lambda: len(self.begun), 3)
-        return next(run for run in runs if self.places[run.id] is not rig.worker_of(run))
-
 
 async def results(runs):
     return [await run.result(timeout=PATIENCE) for run in runs]
@@ -87,34 +79,43 @@ async def test_free_worker_takes_the_tasks_of_a_busy_one():
         added = await rig.start_worker()
         assert await results(runs) == shop.begun[1:] == names
         assert {shop.places[name] for name in names} == {added}
-        await until(lambda: len(added.engine.detached.attempts), 0)  # the owner has had it forget each outcome
+
+
+@pytest.mark.parametrize("has_effect", [False, True], ids=["lost request", "lost answer"])
+@in_event_loop
+async def test_requests_without_answers_neither_lose_nor_repeat_a_task(has_effect, monkeypatch):
+    shop, names, requests = Shop(concurrency=3), [str(number) for number in range(12)], itertools.count()
+    async with run_app(shop.app, workers=1) as rig:
+        store = rig.running.tasks.store
+        exchange = store.exchange
+
+        async def fail_sometimes(*arguments):
+            if next(requests) % 3:
+                return await exchange(*arguments)
+            if has_effect:
+                await exchange(*arguments)
+            raise Indeterminate("the connection was lost")
+
+        await shop.queue.pause()
+        runs = await shop.start(*names)
+        monkeypatch.setattr(type(store), "exchange", lambda _, *arguments: fail_sometimes(*arguments))
+        await shop.queue.resume()
+        assert (await results(runs), sorted(shop.begun)) == (names, sorted(names))
 
 
 @in_event_loop
-async def test_stop_waits_only_for_outcomes_that_are_not_stored(monkeypatch):
-    """An owner may die after it has stored an outcome, and before it has told the executor to forget the attempt."""
-    shop, may_fetch, ask_worker = Shop(), asyncio.Event(), handover._ask_worker
-
-    async def fetch_late_and_never_forget(engine, worker, request):
-        if isinstance(request, handover.Forget):
-            raise Unreachable("lost")
-        await may_fetch.wait()
-        return await ask_worker(engine, worker, request)
-
-    monkeypatch.setattr(handover, "_ask_worker", fetch_late_and_never_forget)
-    monkeypatch.setattr(inquiries, "PAUSE_SECONDS", 0.01)
-    async with quorate.aio.local() as client, shop.app.run(client, queues=["default"]):
-        executor = await shop.app.run(client, queues=["jobs"], stop_seconds=10 * PATIENCE).__aenter__()
-        await until(lambda: sum(slot_id[0] == "work" for slot_id in executor.host.owned), 2)
-        runs = (shop.work.at(str(number)).run for number in range(99))
-        (run,) = await shop.start(next(run.id for run in runs if ("work", run.slot) not in executor.host.owned))
-        await until(lambda: [one.has_result for one in executor.engine.detached.attempts.values()], [True])
-        executor.engine.detached.doubt(*executor.engine.detached.attempts)
-        await until(executor.engine.detached.list_doubts, [])
-        assert executor.engine.detached.attempts
-        may_fetch.set()
-        await asyncio.wait_for(executor.__aexit__(None, None, None), PATIENCE)
-        assert await results([shop.work.at(run.id)]) == shop.begun
+async def test_outcome_of_a_lost_claim_is_not_stored():
+    shop = Shop()
+    async with run_app(shop.app, workers=1) as rig:
+        (run,) = await shop.start("long")
+        await until(lambda: shop.begun, ["long"])
+        engine = rig.running.tasks
+        stored = await engine.editor.get(("work", "long"))
+        other = msgspec.structs.replace(stored.row, claim=msgspec.structs.replace(stored.row.claim, worker="other"))
+        await engine.store.exchange([Change(stored, other)])
+        shop.release.set()
+        await until(lambda: engine.executor.attempts, {})
+        assert (await stage_of(run), (await engine.editor.get(other.key)).row) == (("running", "executing"), other)
 
 
 @in_event_loop
@@ -135,17 +136,14 @@ async def test_order_and_pause_outlive_all_workers():
         assert " ".join(shop.begun) in ("urgent a1 b1 a2 a3", "urgent b1 a1 a2 a3")  # turns may begin anew
 
 
-@pytest.mark.parametrize("changes_max", [link.CHANGES_MAX, 0], ids=["reported", "read again"])
 @in_event_loop
-async def test_backlog_is_only_stored_and_hides_no_other_task(changes_max, monkeypatch):
-    monkeypatch.setattr(link, "CHANGES_MAX", changes_max)
+async def test_backlog_is_only_stored_and_hides_no_other_task():
     shop = Shop(4)
     async with run_app(shop.app) as rig:
         await shop.queue.pause(shop.work)
         await shop.start(*map(str, range(70)), deadline=1000)
         await shop.start(*map(str, range(70, 140)), after=60)
-        await until(lambda: list(rig.running.host.activations()), [])
-        assert await rig.running.store.entries("work", "reminder", None, None, 10) == []
+        assert rig.running.tasks.executor.attempts == {}
         assert await shop.other.execute("free") == "free"
         assert await counts_of(shop.queue) == (70, 70, 0, 0, ("test",), False, ("work",))
         await shop.queue.resume(shop.work)
@@ -186,55 +184,134 @@ async def test_task_is_canceled_in_each_stage_of_the_backlog(by_deadline):
         assert await counts_of(shop.queue) == (0, 0, 0, 0, ("test",), True, ())
 
 
-@pytest.mark.parametrize(("victim", "attempts"), [("owner", 1), ("executor", 2)])
+@pytest.mark.parametrize(("is_executor", "attempts"), [(False, 1), (True, 2)])
 @in_event_loop
-async def test_only_the_death_of_its_executor_repeats_an_attempt(victim, attempts):
+async def test_only_the_death_of_its_executor_repeats_an_attempt(is_executor, attempts):
     shop = Shop(retry=q.Retry(attempts=1))
     async with run_app(shop.app, workers=3) as rig:
-        run = await shop.start_elsewhere(rig)
-        await rig.kill(rig.worker_of(run) if victim == "owner" else shop.places[run.id])
+        (run,) = await shop.start("long")
+        await until(lambda: shop.begun, ["long"])
+        await rig.kill(next(worker for worker in rig.workers if (worker is shop.places["long"]) == is_executor))
+        await until(lambda: len(shop.begun), attempts)
         shop.release.set()
-        assert (await results([run]), shop.begun.count(run.id)) == ([run.id], attempts)
-        await until(lambda: [worker.engine.detached.attempts for worker in rig.workers], [{}, {}])
+        assert (await results([run]), len(shop.begun)) == (["long"], attempts)
 
 
 @in_event_loop
-async def test_tasks_of_a_frozen_owner_hold_up_no_others(monkeypatch):
-    monkeypatch.setattr(Roster, "may_mark", lambda *_: False)  # on a slow machine, the dispatcher could move
-    monkeypatch.setattr(messenger, "OWNER_SECONDS", 10 * PATIENCE)
-    monkeypatch.setattr(link, "TAKES_MAX", 2)
+async def test_stalled_worker_holds_up_neither_tasks_nor_their_due_times():
     shop = Shop()
-    async with quorate.aio.local() as client, Link() as relay:
-        behind_relay = {"listen": relay.listen, "advertise": relay.advertise}
-        async with (
-            shop.app.run(client, name="frozen", queues=["default"], ttl=PATIENCE, **behind_relay),
-            shop.app.run(client, name="w1", ttl=PATIENCE) as worker,
-        ):
-            table = worker.watcher.table
-            assert Roster(table).dispatcher_of("jobs").name == "w1"
-            await until(
-                lambda: sorted(one.worker for one in table.claims.get("work", {}).values()), ["frozen"] * 2 + ["w1"] * 2
-            )
-            await shop.queue.pause()
-            runs = await shop.start(*map(str, range(24)))
-            free = [run.id for run in runs if table.claim("work", run.slot).worker == "w1"]
-            relay.flowing.clear()
-            await shop.queue.resume()
-            await until(lambda: sorted(shop.begun), sorted(free))
-            relay.flowing.set()
-            assert sorted(await results(runs)) == sorted(shop.begun)
+    async with (
+        quorate.aio.local() as client,
+        shop.app.run(client, name="oldest", ttl=PATIENCE) as stalled,
+        shop.app.run(client, name="other", ttl=PATIENCE) as worker,
+    ):
+        stalled.tasks.close()
+        runs = [*await shop.start(*map(str, range(10))), *await shop.start("later", after=0.01)]
+        assert await results(runs) == shop.begun
+        assert set(shop.places.values()) == {worker}
 
 
 @in_event_loop
-async def test_cancel_reaches_the_executor():
+async def test_due_task_does_not_wait_for_those_of_tomorrow():
     shop = Shop()
-    async with run_app(shop.app, workers=3) as rig:
-        run = await shop.start_elsewhere(rig)
+    async with run_app(shop.app) as rig:
+        await shop.work.at(after=86_400).aenqueue_many([("tomorrow",)] * 1500)
+        await shop.work.at(after=5).aenqueue("soon")
+        await rig.clock.advance(5)
+        assert shop.begun == ["soon"]
+
+
+@in_event_loop
+async def test_queue_that_nobody_has_declared_has_a_bound():
+    shop = Shop(None)
+    async with run_app(shop.app, workers=1) as rig:
+        await shop.work.aenqueue_many([("long",)] * 200)
+        await until(lambda: counts_of(shop.work.queue), (0, 136, 64, 0, (rig.running.name,), False, ()))
+        shop.release.set()
+        await rig.settle()
+        assert len(shop.begun) == 200
+
+
+@in_event_loop
+async def test_tasks_of_an_undeclared_queue_may_wait_for_each_other():
+    shop = Shop(None)
+
+    @shop.app.task
+    async def outer() -> str:
+        return await shop.work.execute("inner")
+
+    async with run_app(shop.app, workers=1):
+        await shop.work.queue.pause()
+        runs = [await outer.start() for _ in range(70)]
+        await shop.work.queue.resume()
+        assert await results(runs) == ["inner"] * 70
+
+
+@pytest.mark.parametrize("survey_lanes", [lanes.SURVEY_LANES, 3], ids=["all lanes known", "in windows"])
+@in_event_loop
+async def test_each_group_gets_one_turn_in_a_round(survey_lanes, monkeypatch):
+    monkeypatch.setattr(lanes, "SURVEY_LANES", survey_lanes)
+    shop, groups = Shop(), [f"{number:02}" for number in range(14)]
+    async with run_app(shop.app, workers=1) as rig:
+        await shop.queue.pause()
+        for group in groups:
+            await shop.work.at(group=group).aenqueue(f"{group}a")
+            await shop.other.at(group=group).aenqueue(f"{group}b")
+            await shop.work.at(group=group).aenqueue(f"{group}c")
+        await shop.work.at(priority=-1).aenqueue("last")
+        await shop.queue.resume()
+        await rig.settle()
+        assert shop.begun == [*(group + letter for letter in "abc" for group in groups), "last"]
+
+
+@in_event_loop
+async def test_next_worker_continues_the_round_of_the_groups():
+    shop = Shop()
+    async with run_app(shop.app, workers=1) as rig:
+        await shop.queue.pause()
+        for name in ("a1", "a2", "long b1", "c1"):
+            await shop.start(name, group=name[-2])
+        await shop.queue.resume()
+        await until(lambda: shop.begun, ["a1", "long b1"])
+        await rig.start_worker()
+        await until(lambda: shop.begun[2:], ["c1", "a2"])
+        shop.release.set()
+
+
+@in_event_loop
+async def test_successful_tasks_cannot_fill_the_store():
+    shop = Shop(8)
+    async with run_app(shop.app, workers=1) as rig:
+        await rig.client.set_limits(keys=2000)
+        await shop.work.at("chosen").execute("chosen")
+        first = await shop.work.aenqueue("first")
+
+        async def has_room():
+            return (await rig.client.status())["store"]["keys"] <= 1600
+
+        for _ in range(30):
+            await shop.work.aenqueue_many([("quick",)] * 40)
+            await rig.clock.advance(1)
+            await until(has_room, True)
+        assert (len(shop.begun), await shop.work.at("chosen").result()) == (1202, "chosen")
+        with pytest.raises(quorate.NoSuchRun):
+            await shop.work.at(first).status()
+
+
+@pytest.mark.parametrize("has_hints", [True, False])
+@in_event_loop
+async def test_cancel_reaches_the_executor(has_hints, monkeypatch):
+    monkeypatch.setattr(loop, "CHECK_SECONDS", 10 * PATIENCE if has_hints else 0.05)
+    shop = Shop()
+    async with quorate.aio.local() as client, shop.app.run(client) as worker, shop.app.run(client, queues=["default"]):
+        if not has_hints:
+            worker.tasks.hints.listeners.clear()
+        (run,) = await shop.start("long")
+        await until(lambda: shop.begun, ["long"])
         await run.cancel()
         with pytest.raises(q.Canceled):
             await run.result(timeout=PATIENCE)
         assert shop.interrupted == [run.id]
-        shop.release.set()
 
 
 @in_event_loop
@@ -433,7 +510,7 @@ async def test_starts_are_refused_while_the_store_has_room_for_all_outcomes(monk
 
 @in_event_loop
 async def test_urgent_tasks_with_a_limit_pass_their_place_on(monkeypatch):
-    monkeypatch.setattr(execution, "SPARE_SECONDS", PATIENCE)
+    monkeypatch.setattr(permits, "GRANT_SECONDS", 1.0)
     shop = Shop(concurrency=2, limit={"concurrency": 1})
     async with run_app(shop.app, workers=1) as rig:
         async with shop.limit.acquire():
@@ -454,10 +531,3 @@ async def test_full_group_with_many_priorities_hides_no_other_group():
         assert await results(await shop.start("short", group="small")) == ["short"]
         shop.release.set()
         await rig.settle()
-
-
-@pytest.mark.parametrize("limits", [("", "provider"), ("provider", "")])
-def test_dispatcher_assumes_a_limit_that_only_some_workers_declare(limits):
-    offers = [("work", Offer(task=TaskOffer("jobs", limit))) for limit in limits]
-    table = types.SimpleNamespace(offers=lambda: offers, workers_with_tasks=[])
-    assert Roster(table).tasks["jobs"]["work"].limit == "provider"
