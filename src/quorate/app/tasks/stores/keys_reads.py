@@ -21,7 +21,7 @@ from quorate.store import KeyValue
 if TYPE_CHECKING:
     from quorate.backends.backend import ServiceBackend
 
-__all__ = ["Entry", "KeyPage", "get_keys", "get_rows", "list_earliest", "list_keys", "load_rows", "read_mark"]
+__all__ = ["Entry", "ListedKeys", "get_keys", "get_rows", "list_earliest", "list_keys", "load_rows", "read_mark"]
 
 type Entry = tuple[bytes, bytes, int]
 """A complete key, its value and its ``mod_revision``."""
@@ -30,7 +30,7 @@ READ_KEYS_MAX: Final = 120
 """How many keys one request reads. All services allow that many."""
 
 
-class KeyPage(NamedTuple):
+class ListedKeys(NamedTuple):
     """The first keys of a range, whether more follow, and the revision of the read."""
 
     keys: list[bytes]
@@ -38,24 +38,24 @@ class KeyPage(NamedTuple):
     revision: int
 
 
-def list_keys(core: Core, start: bytes, end: bytes, limit: int) -> Flow[KeyPage]:
+def list_keys(core: Core, start: bytes, end: bytes, limit: int) -> Flow[ListedKeys]:
     """Read up to ``limit`` complete keys without their values, or all for 0."""
     backend, keys, revision = core.backend, list[bytes](), 0
     while True:
         wanted = limit and limit - len(keys)
         if isinstance(backend, NativeBackend):
-            page = KeyPage(*(yield from backend.range_keys(start, end, wanted, core.timeout)))
+            page = ListedKeys(*(yield from backend.range_keys(start, end, wanted, core.timeout)))
         else:
             rows = yield from backend.range(start, end, wanted, False, core.timeout, keys_only=True)
-            page = KeyPage([row.key for row in rows.rows], rows.more, rows.revision)
+            page = ListedKeys([row.key for row in rows.rows], rows.more, rows.revision)
         keys += page.keys
         revision = revision or page.revision
         if not page.has_more or len(keys) == limit:
-            return KeyPage(keys, page.has_more, revision)
+            return ListedKeys(keys, page.has_more, revision)
         start = keys[-1] + b"\0"
 
 
-def list_earliest(core: Core, folder: bytes, limit: int) -> Flow[KeyPage]:
+def list_earliest(core: Core, folder: bytes, limit: int) -> Flow[ListedKeys]:
     """Like :func:`list_keys`, for the first keys of a folder in which each name begins with a time.
 
     Consul sends all names of a prefix, whatever the limit is. So there, this lists the times up to their slash, and
@@ -69,7 +69,7 @@ def list_earliest(core: Core, folder: bytes, limit: int) -> Flow[KeyPage]:
         step = -((len(keys) - limit) * count // len(keys)) if keys else 1
         first, count = count, min(count + step, len(periods))
         keys += (yield from list_keys(core, periods[first], prefix_end(periods[count - 1]), 0)).keys
-    return KeyPage(keys[:limit], len(keys) > limit or count < len(periods), listing.revision)
+    return ListedKeys(keys[:limit], len(keys) > limit or count < len(periods), listing.revision)
 
 
 def read_mark(core: Core) -> Flow[int]:

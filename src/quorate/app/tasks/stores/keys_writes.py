@@ -71,7 +71,7 @@ class RowWrite:
         self.signals: list[bytes] = []
         """The keys to write for those who watch. Rows share them."""
         self.input_key = self.input_put = self.home_key = b""
-        self.size = KEYS_BYTES_MAX
+        self.size = 0
         old_keys, old_wake_key = ([], None) if old is None else layout.index_keys(old)
         if self.token and (new is None or old is None or new.input != old.input):
             self.operations.append(do_delete(layout.input_key(row.task, self.token)))
@@ -172,12 +172,12 @@ def group_writes(service: Capabilities, writes: Sequence[RowWrite], spare_operat
     for write in writes:
         own_count = len(write.operations) + bool(write.input_put)
         signals.update(write.signals)
-        if group and (count + own_count + len(signals) > count_max or size + write.size - KEYS_BYTES_MAX > size_max):
+        if group and (count + own_count + len(signals) > count_max or size + write.size > size_max):
             yield group
             group, signals, count, size = [], set(write.signals), 0, 0
         group.append(write)
         count += own_count
-        size += write.size - KEYS_BYTES_MAX
+        size += write.size
     if group:
         yield group
 
@@ -190,8 +190,14 @@ def commit_writes(
 
     Returns the result of the transaction, or None if nothing was left to do.
     """
-    guards = [] if guard is None else [guard]
-    if writes and writes[0].input_put and writes[0].size > core.backend.capabilities.value_max:
+    guards, service = [] if guard is None else [guard], core.backend.capabilities
+    # Other services limit a transaction as they limit a value.
+    if (
+        service.service != "quorate"
+        and writes
+        and writes[0].input_put
+        and writes[0].size + KEYS_BYTES_MAX > service.value_max
+    ):
         return (yield from _commit_input_first(core, writes[0], last_operations, timeout, guard, may_use_reserve))
     while writes or last_operations:
         operations, signals = [], set[bytes]()
