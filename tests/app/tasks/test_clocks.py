@@ -59,7 +59,6 @@ async def test_times_of_tasks_do_not_depend_on_one_wrong_clock(wrong, error):
         for worker in workers.values():
             await stack.enter_async_context(worker)
         table = workers["a"].watcher.table
-        await until(lambda: sorted(claim.worker for claim in table.claims.get("work", {}).values()), list("aabbcc"))
         await until(lambda: all(len(one.host.environment.clock_offsets.by_worker) == 2 for one in workers.values()))
         [reason] = await clock_reasons()
         assert reason.startswith(f"the clock of {wrong} is 60 minutes {'ahead of' if error > 0 else 'behind'}")

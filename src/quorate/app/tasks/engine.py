@@ -150,6 +150,7 @@ class TaskEngine:
         self.editor.listeners.append(upkeep.note_change)
         self._loop_task = engine.tasks.start(self._loop.run())
         engine.watcher.listen(self._follow_table)
+        engine.environment.clock_offsets.listeners.append(self._note_clocks)
         self._follow_table()
 
     def stop(self) -> None:
@@ -230,6 +231,10 @@ class TaskEngine:
             database, step_id = row.entry.mark
             if database in engine.mark_tables_by_database:
                 engine.mark_tables_by_database[database].remove(step_id)
+
+    def _note_clocks(self) -> None:
+        for chore in self._chores():
+            chore.wake()
 
     def _note_hint(self, key: RowKey) -> None:
         if (execution := self.executor.attempts.get(key)) is not None:

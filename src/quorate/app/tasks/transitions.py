@@ -19,6 +19,8 @@ __all__ = ["cancel", "end_attempt", "follow_time", "give_back", "lose", "resume"
 
 REPAIRS_KEPT_MAX: Final = 20
 HISTORY_MAX: Final = 1000
+SPARE_SECONDS: Final = 10.0
+"""Even a store that runs short keeps a run with a random id for this long, so that its caller can read the result."""
 PARENT_RETRY_SECONDS: Final = 2.0
 """If the worker that has ended a row does not reach its parents within this time, the upkeep does."""
 
@@ -156,7 +158,7 @@ def _end(row: TaskRow, state: State, now: float, retentions: Retentions, **field
     elif state == "canceled" and row.cancel == "parent":  # the parent's resume() may continue it
         seconds, spare_seconds = max(seconds, retentions.failed_retention), None
     elif spare_seconds is None and row.has_random_id:
-        spare_seconds = 0.0
+        spare_seconds = SPARE_SECONDS
     return replace(
         row, state=state, claim=None, ended=now, erase_at=None if seconds >= FOREVER_SECONDS else now + seconds,
         spare_at=None if spare_seconds is None or spare_seconds >= seconds else now + spare_seconds,

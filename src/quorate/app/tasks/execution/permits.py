@@ -100,7 +100,7 @@ class LimitedTask:
         for priority, group in places:
             tickets = self._tickets.setdefault((priority, group), [])
             while len(tickets) < count:
-                tickets.append(self._client.ask(f"the task {self._task}", group, priority, now, self._wake))
+                tickets.append(self._client.ask(f"{self._task} (a task)", group, priority, now, self._wake))
                 has_asked = True
             if lanes.is_window:
                 lanes.turns.advance(self.tasks, priority, lanes.turns.order(priority, {group: self.tasks})[0])
