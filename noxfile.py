@@ -123,11 +123,11 @@ def costly(session: nox.Session, *more_paths: str) -> None:
     files = sorted({line.partition("::")[0] for line in Path("tests/costly.txt").read_text("utf-8").splitlines()})
     session.env["PATH"] = f"{Path.cwd()}/.venv/bin:{os.environ['PATH']}"
     session.env["QUORATE_SERVERS"] = os.path.abspath("no-servers")  # the same tests on every machine
-    run_tests(session, "-m", "costly", *filter(os.path.exists, files), *more_paths)
+    run_tests(session, "-m", "costly", *filter(os.path.exists, files), *more_paths, time_share=1)
 
 
 @nox.session
-def backends(session: nox.Session) -> None:
+def backends(session: nox.Session, time_share: float = 1) -> None:
     """Run the tests with PostgreSQL, and with ZooKeeper, etcd and Consul, in the gate only if their code is new."""
     mark = mark_of(session, SERVICES_CODE)
     with tempfile.TemporaryDirectory() as no_servers:
@@ -135,15 +135,17 @@ def backends(session: nox.Session) -> None:
             session.env.update(QUORATE_SERVERS=no_servers, CI_CURRENT_STAGE="costly")  # which allows their skips
         else:
             session.run("python", "tests/backends/servers.py", "prepare", *SERVERS)
-        run_tests(session, "tests/backends", "tests/postgres", "tests/app/admin/test_moves.py")
-    mark.touch()
+        run_tests(session, "tests/backends", "tests/postgres", "tests/app/admin/test_moves.py", time_share=time_share)
+    if "CI_DEADLINE" not in os.environ:  # otherwise only a part may have run
+        mark.touch()
 
 
 @nox.session
-def apps(session: nox.Session, tiers: str = "not (costly or slow)") -> None:
+def apps(session: nox.Session, tiers: str = "not (costly or slow)", time_share: float = 1) -> None:
     """Run the quick tests of calls, messages and workflows again: on uvloop, and with their state in PostgreSQL."""
     for variant in ("--loop=uvloop", "--store=postgres"):
-        run_tests(session, *app_tests_that_mention("portable"), "-m", f"portable and {tiers}", variant)
+        files = app_tests_that_mention("portable")
+        run_tests(session, *files, "-m", f"portable and {tiers}", variant, time_share=time_share)
     run_tests(session, *app_tests_that_mention("uvloop"), "-k", "uvloop", "-n", "0")  # `quorate app run` chooses it
 
 
@@ -226,15 +228,15 @@ def package(session: nox.Session) -> None:
 def slow(session: nox.Session) -> None:
     """Run the slow tests, in which nodes and workers are killed, upgraded and overloaded, and more random cases."""
     session.run("python", "-m", "pip", "install", "basedpyright", "schemathesis")
-    backends(session)
+    backends(session, time_share=0.08)
     with contextlib.ExitStack() as stack:
         for release in list(RELEASES)[-2:]:  # the one before the last shows that older nodes are refused
             stack.enter_context(installed_release(session, release))
-        run_tests(session, "-m", "slow and not exclusive")
-    run_tests(session, "-m", "exclusive", "-n", "0")
-    apps(session, "not slow")
+        run_tests(session, "-m", "slow and not exclusive", time_share=0.65)
+    run_tests(session, "-m", "exclusive", "-n", "0", time_share=0.3)
+    apps(session, "not slow", time_share=0.3)
     session.env["QUORATE_HYPOTHESIS"] = "long"
-    run_tests(session, "-m", "hypothesis and not slow")
+    run_tests(session, "-m", "hypothesis and not slow", time_share=1)
 
 
 @nox.session
@@ -289,8 +291,7 @@ def py315t(session: nox.Session) -> None:
             python = f"{folder}/conda/bin/python"
         session.run(python, "-m", "venv", "--without-pip", f"{folder}/env")  # its only programs are Pythons
         session.env["PATH"] = f"{folder}/env/bin:{os.environ['PATH']}"
-        run_as_new_user(session)
-        session.run(".venv/bin/python", "tests/nightly/shared_objects")
+        run_as_new_user(session, "tests/nightly/shared_objects")
 
 
 def scheduled(session: nox.Session) -> None:
@@ -302,7 +303,9 @@ def scheduled(session: nox.Session) -> None:
         session.env["SCRATCH"] = stack.enter_context(tempfile.TemporaryDirectory())
         session.env["CI_CURRENT_STAGE"] = None  # the scripts decide which skips they accept
         on_failure = """trap 'status=1; echo "gate: failed: $BASH_COMMAND"' ERR"""
-        session.run("bash", "-uxc", f"status=0\n{on_failure}\n{commands}\nexit $status", log=False)
+        session.run(
+            "bash", "-uxc", f". tests/budget.sh\nstatus=0\n{on_failure}\n{commands}\nexit $status", log=False
+        )
 
 
 for name in SCHEDULE:
@@ -388,16 +391,21 @@ def run_readme(session: nox.Session, mark: str, is_verbose: bool = False) -> str
     return str(session.run("bash", "-euo", "pipefail", "-c", command, env=environment, silent=is_verbose))
 
 
-def run_as_new_user(session: nox.Session) -> None:
-    """Run the README's two commands, and then the costly tests unless CI_QUICK is set."""
+def run_as_new_user(session: nox.Session, *scripts: str) -> None:
+    """Run the README's two commands and some scripts, and then the costly tests unless CI_QUICK is set."""
     run_readme(session, "main job")
     report([output_of(".venv/bin/python", "-V")])
     test(session)
+    for script in scripts:
+        session.run(".venv/bin/python", script)
     if not os.environ.get("CI_QUICK"):
         costly(session, "tests/backends")
 
 
-def run_tests(session: nox.Session, *arguments: str) -> None:
+def run_tests(session: nox.Session, *arguments: str, time_share: float | None = None) -> None:
+    """Run pytest. In a nightly stage, it may take ``time_share`` of the time that is left; see tests/budget.py."""
+    if time_share:
+        arguments += (f"--time-share={time_share}",)
     # Unlike nox, `env` looks for Python in the PATH that the session has set.
     session.run("env", *PYTEST, *arguments, *session.posargs, external=True)
 

@@ -20,7 +20,7 @@ from hypothesis import HealthCheck, settings
 from effort import effort
 from tiers import is_costly, mark_tiers, tiers_to_leave_out
 
-pytest_plugins = ["allowed_skips", "app_variants", "costs", "dead_workers", "lag", "leaked_patches"]
+pytest_plugins = ["allowed_skips", "app_variants", "budget", "costs", "dead_workers", "lag", "leaked_patches"]
 
 # Importing gevent turns the GIL back on, and Sentry imports it if it can. Our tests use it only in child processes.
 if sysconfig.get_config_var("Py_GIL_DISABLED"):

@@ -20,6 +20,9 @@ SCRIPT = (TREE / ".ci/run").read_text(encoding="utf-8")
 NOXFILE = (TREE / "noxfile.py").read_text(encoding="utf-8")
 SCHEDULE = (TREE / "tests/nightly/schedule.toml").read_text(encoding="utf-8")
 STAGES = " ".join(re.findall(r"^(?:gate|pythons|nightly)\+?='(.*?)'", SCRIPT, re.M)).split()
+NIGHTLY = set(STAGES[STAGES.index("py315t") :])
+SET_UP_MINUTES = 10
+"""For the stages that copy the tree, and install the tools and Quorate."""
 
 
 def test_every_stage_is_defined_once_and_runs_in_the_gate_or_at_night() -> None:
@@ -32,6 +35,27 @@ def test_every_nightly_script_is_scheduled() -> None:
     scripts = {path.name for path in (TREE / "tests/nightly").iterdir() if path.is_file() and not path.suffix}
     commands = re.sub(r"#.*", "", SCHEDULE + NOXFILE)
     assert set(re.findall(r"tests/nightly/(\w+)[\s\"]", commands)) == scripts
+
+
+def test_budgets_of_the_nightly_stages_add_up_to_six_hours() -> None:
+    minutes = {name: int(count) for name, count in re.findall(r"\[(\w+)\]=(\d+)", SCRIPT)}
+    assert sorted(minutes) == sorted(NIGHTLY)
+    assert minutes.pop("seeds") <= minutes["soaks"]  # they run side by side
+    assert SET_UP_MINUTES + sum(minutes.values()) <= 6 * 60
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        ("CI_NIGHT=3 CI_DEADLINE=1", "a/short/late"),
+        ("CI_NIGHT=5 CI_DEADLINE=99999999999", "c/short/early"),
+        ("CI_DEADLINE=", "a b c/whole/early"),
+    ],
+)
+def test_scripts_take_turns_only_with_a_deadline(variables: str, expected: str) -> None:
+    line = "$(in_turn a b c)/$(amount short whole)/$(has_time 60 && echo early || echo late)"
+    script = f'{variables}; . tests/budget.sh; echo "{line}"'
+    assert subprocess.check_output(["bash", "-uc", script], cwd=TREE, text=True).strip() == expected
 
 
 def test_every_release_is_in_the_index_and_has_a_check_of_its_data() -> None:
@@ -49,7 +73,7 @@ def start_gate(folder: Path, sessions: str, script: str = ".ci/run") -> subproce
     shutil.copy(TREE / ".ci/nightly", folder / ".ci")
     (folder / ".ci/run").write_text(SCRIPT.replace("trap stop EXIT", f"{setup}trap stop EXIT"))
     (folder / ".ci/run").chmod(0o755)
-    environment = {**os.environ, "XDG_CACHE_HOME": str(folder), "CI_STAGES": "", "CI_QUICK": ""}
+    environment = {**os.environ, "XDG_CACHE_HOME": str(folder), "CI_STAGES": "", "CI_QUICK": "", "CI_WHOLE": ""}
     command = ["bash", "-c", f"trap '' HUP INT; exec bash {script}"]
     return subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True)
 
@@ -86,13 +110,27 @@ def test_nightly_tier_resumes_with_the_stages_that_have_not_passed(tmp_path: Pat
         ran = set(re.findall(r"ran (\w+)", output)) - {"tools", "install"}
         return night.returncode, ran, re.findall(r"^(\w+) +has not passed", output, re.M)
 
-    nightly = set(STAGES[STAGES.index("py315t") :])
-    assert run("", "py315t | etcd) exit 1 ;;") == (1, nightly - {"py315t", "etcd"}, ["py315t", "etcd"])
+    assert run("", "py315t | etcd) exit 1 ;;") == (1, NIGHTLY - {"py315t", "etcd"}, ["py315t", "etcd"])
     assert run("--status") == (0, set(), ["py315t", "etcd"])
     assert run("--resume") == (0, {"py315t", "etcd"}, [])
     assert run("--resume") == (0, set(), [])
     assert run("--resum") == (2, set(), [])
-    assert run("") == (0, nightly, [])
+    assert run("") == (0, NIGHTLY, [])
+    assert run("--release") == (0, {"py315t", "sanitize_all", "threads", "faults"}, [])
+
+
+def test_stage_has_a_deadline_only_at_night_and_leaves_only_the_logs_of_failed_trials(tmp_path: Path) -> None:
+    sessions = f"""
+    lint) echo "gate: by day [$CI_DEADLINE]" ;;
+    faults) echo "gate: at night [$CI_DEADLINE]"; cd $TMPDIR; ln -s $PWD {tmp_path}/temporary
+        mkdir quorate-runs-1; touch quorate-runs-1/{{w0.log,data}} ;;
+    etcd) [ ! -e {tmp_path}/temporary ] || exit 1 ;;
+    """
+    gate = start_gate(tmp_path, sessions, """-c 'CI_STAGES="lint faults etcd" .ci/run'""")
+    output = gate.communicate()[0]
+    assert gate.returncode == 0, output
+    assert re.search(r"by day \[\].*at night \[\d+\]", output, re.S)
+    assert os.listdir(tmp_path / "quorate/logs/faults-trials/quorate-runs-1") == ["w0.log"]
 
 
 def test_unknown_stage_is_refused() -> None:
@@ -119,6 +157,27 @@ def test_unlisted_skip_fails_a_stage(tmp_path: Path, source: str, options: list[
     result = run_sample(tmp_path, source, *options, stage="test")
     assert result.returncode == 1, result.stdout + result.stderr
     assert re.search(r"the stage test does not allow =+\s+test_sample.py\S*: .*absent", result.stdout)
+
+
+@pytest.mark.parametrize("options", [[], ["-p", "xdist.plugin", "-n", "1"]], ids=["alone", "xdist"])
+def test_no_test_begins_after_the_deadline(tmp_path: Path, options: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    source = """
+import budget
+@pytest.fixture(scope="module")
+def server():
+    yield
+    open("stopped", "w").close()
+def test_takes_all_the_time(server, pytestconfig):
+    [plugin] = [one for one in pytestconfig.pluginmanager.get_plugins() if isinstance(one, budget.Budget)]
+    plugin.end -= 2 * budget.SECONDS_MIN
+def test_is_left_out(server): assert False
+"""
+    monkeypatch.setenv("CI_DEADLINE", "1")
+    monkeypatch.setenv("CI_NIGHT", "1")
+    result = run_sample(tmp_path, source, "-p", "budget", "--time-share=1", "test_sample.py", *options)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "the time sufficed for 1 of 2 tests" in result.stdout
+    assert (tmp_path / "stopped").exists()
 
 
 def test_dead_worker_leaves_its_exit_code_and_its_last_words(tmp_path: Path) -> None:
