@@ -303,9 +303,7 @@ def scheduled(session: nox.Session) -> None:
         session.env["SCRATCH"] = stack.enter_context(tempfile.TemporaryDirectory())
         session.env["CI_CURRENT_STAGE"] = None  # the scripts decide which skips they accept
         on_failure = """trap 'status=1; echo "gate: failed: $BASH_COMMAND"' ERR"""
-        session.run(
-            "bash", "-uxc", f". tests/budget.sh\nstatus=0\n{on_failure}\n{commands}\nexit $status", log=False
-        )
+        session.run("bash", "-uxc", f". tests/budget.sh\nstatus=0\n{on_failure}\n{commands}\nexit $status", log=False)
 
 
 for name in SCHEDULE:
