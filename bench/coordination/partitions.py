@@ -210,7 +210,8 @@ def print_tables(trials: dict[tuple[str, int, int], dict[str, list[float]]]) -> 
             for kind in kinds
             if figures[f"{kind} {next(iter(columns.values()))[0]}".strip()]
         ]
-        print(table(["partitions", *columns], rows), end="\n\n")
+        if rows:
+            print(table(["partitions", *columns], rows), end="\n\n")
 
     show({"a key's owner": ("owner", ".0f", "ns"), "a ring": ("ring", ".0f", "ns"), "ratio": ("lookups", ".1f", "")})
     moves = {
