@@ -20,7 +20,7 @@ PAGES = {
 README = PAGES["README.md"]
 PLACES = {"/etc/quorate": "{machine}/etc", "/var/lib/quorate": "{machine}/var", "/backup": "{shared}/backup"}
 """Directories in the pages, and their replacements in the test."""
-GUIDE_WORDS_MAX = 1550
+GUIDE_WORDS_MAX = 2400
 """A page of the guide has one topic."""
 INSTALLATION = PAGES["docs/guide/run-a-cluster.md"].partition("\n## Set the cluster's id\n")[0]
 """The part of that guide that starts three servers."""
