@@ -31,11 +31,15 @@ def database(deployments):
 @pytest.mark.parametrize("service", ["zookeeper-3.8", ETCD, CONSUL])
 def test_examples_work_as_shown(deployments, service, database, tmp_path):
     url = deployments.new(service, "plain").url
-    text = (TREE / "docs/guide/other-services.md").read_text(encoding="utf-8")
+    text = (TREE / "docs/guide/stores.md").read_text(encoding="utf-8")
     text = text.replace("zookeeper://zk.example:2181/shop", url)
+    program, *others = blocks(text.replace("postgresql://shop@db.example/shop", f"'{database}'"))
+    examples = [block for block in others if "backends/test_guide" in block.mark]
+    assert examples
     with Page(tmp_path, TREE, url, {}) as page:
-        for block in blocks(text.replace("postgresql://shop@db.example/shop", f"'{database}'")):
-            page.run(dataclasses.replace(block, mark="") if "test_guide" in block.mark else block, f"line {block.line}")
+        page.run(program, f"line {program.line}")
+        for block in examples:
+            page.run(dataclasses.replace(block, mark=""), f"line {block.line}")
 
 
 @pytest.mark.parametrize("service", ["zookeeper-3.8", CONSUL])

@@ -101,7 +101,7 @@ def test_compose_has_the_election_timeouts_of_the_chart() -> None:
 
 def test_node_under_systemd_reads_the_secret_that_the_operator_edits() -> None:
     unit = (DEPLOY / "quorate.service").read_text()
-    guide = (DEPLOY.parents[1] / "docs/guide/run-a-cluster.md").read_text()
+    guide = (DEPLOY.parents[1] / "docs/guide/deploy.md").read_text()
     [(group, folder)] = re.findall(r"install -m 640 -g (\S+) cluster.key (\S+)", guide)
     assert f"\nEnvironment=QUORATE_SECRET={folder}cluster.key\n" in unit
     assert f"\nSupplementaryGroups={group}\n" in unit

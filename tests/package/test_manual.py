@@ -22,7 +22,7 @@ PLACES = {"/etc/quorate": "{machine}/etc", "/var/lib/quorate": "{machine}/var", 
 """Directories in the pages, and their replacements in the test."""
 GUIDE_WORDS_MAX = 2400
 """A page of the guide has one topic."""
-INSTALLATION = PAGES["docs/guide/run-a-cluster.md"].partition("\n## Set the cluster's id\n")[0]
+INSTALLATION = PAGES["docs/guide/deploy.md"].partition("\n## Set the cluster's id\n")[0]
 """The part of that guide that starts three servers."""
 SEQUELS = {"docs/guide/backup.md", "docs/guide/recover-a-cluster.md"}
 """Pages whose examples use those servers."""
@@ -59,7 +59,7 @@ def test_examples_work_as_shown(page: str, tmp_path: Path) -> None:
             url = cluster.url
         session = stack.enter_context(Page(tmp_path, TREE, url, names | PLACES))
         for block in blocks(INSTALLATION) if page in SEQUELS else ():
-            session.run(block, f"docs/guide/run-a-cluster.md, line {block.line}")
+            session.run(block, f"docs/guide/deploy.md, line {block.line}")
         for block in blocks(PAGES[page]):
             session.run(block, f"{page}, line {block.line}")
 

@@ -62,14 +62,14 @@ def page(postgres, address, tmp_path):
     names = {"shop@db.example": server, "quorate://10.0.0.1:7400": f"{address}/{tmp_path.name}"}
     with Page(tmp_path, TREE, f"postgresql://{server}/shop", names) as page:
         page.environment["PATH"] = page.environment["PATH"].replace(":", f":{postgres._programs}:", 1)
-        page.run(next(block for block in blocks_of("docs/guide/postgresql.md") if block.mark == "file: visits.py"), "")
+        page.run(next(block for block in blocks_of("docs/guide/stores.md") if block.mark == "file: visits.py"), "")
         shell(page, 'quorate status --url "$QUORATE_URL?max_lease=10"', "postgresql ... at 127.0.0.1:...")
         yield page
     postgres.sql(*(f"DROP DATABASE IF EXISTS {name} WITH (FORCE)" for name in ("shop", "restored")), "DROP ROLE shop")
 
 
 def run(page, *endings):
-    examples = blocks_of("docs/guide/postgresql.md") + blocks_of("docs/reference/postgresql.md")
+    examples = blocks_of("docs/guide/stores.md") + blocks_of("docs/guide/backup.md")
     for ending in endings:
         [block] = [block for block in examples if "test_alone_guide" in block.mark and block.mark.endswith(ending)]
         page.run(dataclasses.replace(block, mark=""), f"line {block.line}")

@@ -14,12 +14,12 @@ from quorate.testing.processes import reserve_port
 
 pytestmark = pytest.mark.slow
 TREE = Path(__file__).parents[2]
-PAGES = [TREE / "docs" / name for name in ("guide/postgresql.md", "reference/postgresql.md", "guide/backup.md")]
+PAGES = [TREE / "docs" / name for name in ("guide/stores.md", "reference/postgresql.md")]
 EXAMPLES = [
     block
     for page in PAGES
     for block in blocks(page.read_text(encoding="utf-8"))
-    if "test_guide" in block.mark or not block.mark.startswith("not run:")  # other tests run the rest
+    if "postgres/test_guide" in block.mark or not block.mark.startswith("not run:")  # other tests run the rest
 ]
 
 

@@ -238,7 +238,7 @@ def test_django_project_runs_through_a_deployment_a_kill_and_a_restart(host):
     database |= {"USER": url.username, "PASSWORD": url.password}
     project.configure(f"{TWO_SETTINGS}DATABASES = {{'default': {database!r}}}")
     project.manage("migrate")
-    guide = (TESTS.parent / "docs/guide/hosting.md").read_text(encoding="utf-8")
+    guide = (TESTS.parent / "docs/guide/containers.md").read_text(encoding="utf-8")
     of_procfile = shlex.split(re.search("^worker: python (.*)", guide, re.MULTILINE)[1])
 
     def on_new_machine(process):
