@@ -22,7 +22,7 @@ from quorate.testing import run_app
 GUIDE = Path(__file__).parents[2] / "docs/guide"
 RECIPES = {
     block.mark.removeprefix("file: ").removesuffix(".py"): block.text
-    for page in ("components.md", "overload.md", "erasing.md", "change-a-component.md")
+    for page in ("components.md", "troubleshoot.md", "erasing.md", "change-a-component.md")
     for block in blocks((GUIDE / page).read_text(encoding="utf-8"))
     if block.mark.startswith("file: ")
 }
