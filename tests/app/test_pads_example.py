@@ -124,8 +124,8 @@ def close_code(editor):
 
 
 def test_guide_quotes_the_example():
-    guide = blocks((TREE / "docs/guide/websockets.md").read_text(encoding="utf-8"))
-    [excerpt] = [block.text for block in guide if block.language == "python"]
+    guide = blocks((TREE / "docs/guide/streams.md").read_text(encoding="utf-8"))
+    [excerpt] = [block.text for block in guide if block.mark == "not run: a part of web.py"]
     assert excerpt in (EXAMPLE / "web.py").read_text(encoding="utf-8")
 
 

@@ -1,4 +1,4 @@
-"""The guide "Change a workflow" is followed with its own code and commands, and with workers in their own processes."""
+"""The guide to changing a workflow is followed with its code and commands, and with workers in their own processes."""
 
 import asyncio
 import contextlib
@@ -16,12 +16,11 @@ from quorate.testing import replay
 
 pytestmark = pytest.mark.slow
 
-PAGES = [Path(__file__).parents[3] / "docs/guide" / name for name in ("change-a-workflow.md", "repair-runs.md")]
+PAGE = Path(__file__).parents[3] / "docs/guide/change-a-workflow.md"
 
 
 def read_blocks(language):
-    text = "".join(page.read_text(encoding="utf-8") for page in PAGES)
-    return [block.text for block in blocks(text) if block.language == language]
+    return [block.text for block in blocks(PAGE.read_text(encoding="utf-8")) if block.language == language]
 
 
 def replace_once(text, old, new):
