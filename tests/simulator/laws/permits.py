@@ -101,7 +101,7 @@ def holders_of_gate(judge):
     for history in judge.store_history.histories:
         requested_at, since = history.since, None
         if history.writes[0].record.admitted:
-            # "A new run gets a free permit by a direct request" (docs/reference/limits.md), before its first commit.
+            # A new run gets a free permit by a direct request (limits/direct.py), before its first commit.
             start_times = [time for time, _ in judge.starts_of(history)]
             requested_at = min(start_times, default=history.since - hand_out_seconds(judge.story))
         for write in history.writes:

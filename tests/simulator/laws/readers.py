@@ -72,8 +72,8 @@ def _has_read_to_end(request, history, numbers):
 def _items_of_run(judge, model):
     """Return the items of ``run()`` itself that must be stored, and those that may be.
 
-    One version may cancel a run at a bug, and a version without that bug may end it. "A run that is open while you
-    deploy that change may repeat or skip an item at that point in the code" (docs/reference/workflows.md).
+    One version may cancel a run at a bug, and a version without that bug may end it. If a deployment adds or removes
+    an ``emit``, "an open run may repeat or skip an item at that point in the code" (docs/reference/workflows.md).
     """
     items = earlier_items = model.emitted
     if (cancel := model.segment.entries.get("cancel")) is not None and cancel.value:

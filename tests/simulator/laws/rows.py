@@ -104,7 +104,7 @@ def find_unrelayed_rows(judge):
 
     A row may wait behind a message of its own relay to its own workflow that keeps failing. For the rows of one
     receiver, docs/reference/database.md says: "Later rows also wait for one that is set aside". It also says that
-    "further rows for that component" wait once too many of its receivers have undelivered messages.
+    further rows wait if the receiver's whole component has a long backlog of messages.
     """
     database = judge.stage.app_database
     if not judge.stage.sent_rows:
