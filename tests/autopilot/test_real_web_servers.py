@@ -1,4 +1,4 @@
-"""The programs of the guide "A node in your web server", under the real servers, as the third voter of a cluster."""
+"""The programs of the guide "Embed a node", under the real servers, as the third voter of a cluster."""
 
 import http.client
 import os
@@ -20,7 +20,7 @@ from autopilot.test_real_sharing import configuration_index, wait_until_left
 from cli.running import invoke
 from polling import until
 
-GUIDE = (Path(__file__).parents[2] / "docs/guide/web-servers.md").read_text(encoding="utf-8")
+GUIDE = (Path(__file__).parents[2] / "docs/guide/embedding.md").read_text(encoding="utf-8")
 PROGRAMS = dict(re.findall(r"^```python\n# (\S+)\n(.*?)^```", GUIDE, re.M | re.S))
 COMMANDS = {command.split()[0]: command for command in re.findall(r"^```sh\n(.*)$", GUIDE, re.M)}
 LISTEN = {"gunicorn": "--bind=fd://{}", "uvicorn": "--fd={}", "uwsgi": "--http-socket=fd://{}", "celery": ""}

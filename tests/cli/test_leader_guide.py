@@ -1,4 +1,4 @@
-"""The programs of the guide "Elect a leader", with real APScheduler, gunicorn and Celery."""
+"""The programs of the section "Elect a leader", with real APScheduler, gunicorn and Celery."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ import quorate
 from cli.running import PATIENCE, Command, until
 from quorate.testing import ProcessCluster
 
-GUIDE = (Path(__file__).parents[2] / "docs/guide/leader.md").read_text(encoding="utf-8")
-WEB, GUNICORN, ELECT = re.findall(r"^```\w+\n(.*?)^```", GUIDE, re.M | re.S)[:3]
+GUIDE = (Path(__file__).parents[2] / "docs/guide/locks.md").read_text(encoding="utf-8")
+ELECTIONS = GUIDE.partition("\n## Elect a leader\n")[2]
+WEB, GUNICORN, ELECT = re.findall(r"^```\w+\n(.*?)^```", ELECTIONS, re.M | re.S)[:3]
 CELERY = """
 from celery import Celery
 

@@ -79,6 +79,7 @@ class Mailbox(BaseActivation):
     def _note_chain(self, invocation: Invocation) -> None:
         """Prevent two ways in which a nested call could wait for its own caller."""
         if MAYBE_WAITING + self._chain[0] in invocation.chain:
+            # The method might not be waiting for the task that made this call, so it gets half of the time to end.
             seconds = (invocation.start_by - time.monotonic()) / 2
             self.environment.tasks.loop.call_later(seconds, self._refuse_cycle, invocation, list(self._running))
         name = self.state.definition.name
