@@ -159,6 +159,7 @@ def _adjust(node: NativeNode, share: ProgramShare | None, *, is_current: bool = 
             share.measure(status, time.monotonic())
         capacities[node.id] = capacity = (share or node.memory).capacity
         is_near = capacity - used < max(FAR_BYTES, used)
+        # An embedded node first lowers the limit when the store has a quarter of the size that fits.
         if not revision and (not is_near or (share is not None and used < capacity // 4)):
             return is_near
     elif not revision:
