@@ -13,6 +13,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from quorate.app.calling.pacing import START_OF_EXECUTE
 from quorate.app.core._core import TooLarge
 from quorate.app.core.records.call_id import CallOrigin
 from quorate.app.core.records.runs import JournalEntry, RunRecord, Status
@@ -89,6 +90,11 @@ class TaskRuns(Component[str]):
     @property
     def _row_key(self) -> RowKey:
         return self.__quorate_program__.name, self.key
+
+    @property
+    def _is_execute(self) -> bool:
+        """Whether the caller waits for the outcome. Middleware sees such a request under the name "start"."""
+        return self._incoming.kind == "call" and self._incoming.method.function.__name__ in START_OF_EXECUTE
 
     @property
     def _shown(self) -> str:
@@ -170,7 +176,7 @@ class TaskRuns(Component[str]):
                 origin = CallOrigin(parent.workflow, 0, parent.key, step_key, parent.incarnation)
             return replace(self._subscribe(row, parent), origin=origin, creator=identify_start(parent))
         row = row if origin is row.origin else replace(row, origin=origin)
-        return parts.waiters.enlist(row) if incoming.name.startswith("execute") else row
+        return parts.waiters.enlist(row) if self._is_execute else row
 
     async def _answer_at_end(self) -> None:
         """Do nothing, because ``server.py`` waits for the outcome after the middleware has seen the start."""

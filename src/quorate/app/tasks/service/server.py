@@ -71,14 +71,14 @@ class TaskService:
         incoming.runtime, incoming.deadline = self._runtime, None if incoming.is_stream else incoming.start_by
         current.set(incoming)
         current_headers.set(incoming.headers)
-        watch = self._parts.waiters.watch(run._row_key) if name in ("execute", "execute_with") else None
+        watch = self._parts.waiters.watch(run._row_key) if run._is_execute else None
         result, error = None, None
         try:
             try:
                 result = await self._run(run, incoming)
             finally:
                 self._change_count -= incoming.is_transaction
-            if watch is not None and incoming.kind == "call":
+            if watch is not None:
                 result = await self._wait_for_outcome(run, incoming, watch)
             result = incoming.seal(result) if not incoming.is_stream else None
         except Refused as refusal:
