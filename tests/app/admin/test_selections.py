@@ -115,9 +115,7 @@ def test_task_of_django_is_selected_by_its_own_age_and_error(url, shell):
         assert shell.json(f"runs cancel django --since {moment} --yes")["canceled"] == 1
 
 
-@pytest.mark.parametrize(
-    ("fields", "enqueued"), [({}, 100), ({"due": 40.0}, 40), ({"due": 160.0}, 100), ({"due": 40.0, "enqueued": 9.0}, 9)]
-)
+@pytest.mark.parametrize(("fields", "enqueued"), [({}, 100), ({"enqueued": 160.0}, 100), ({"enqueued": 9.0}, 9)])
 def test_record_of_an_earlier_release_has_an_age(fields, enqueued):
     assert q.WorkflowStatus.of("job", "a", record_of("running", **fields)).enqueued.timestamp() == enqueued
 

@@ -15,7 +15,8 @@ from app.support.fault_rig import PATIENCE, row_keys, until
 from node.secret_files import quorate_secret
 from quorate.app.history import early, oldest
 from quorate.app.stores.reserve import read_usage
-from quorate.app.tasks.intake import brake, headroom
+from quorate.app.tasks import erasure
+from quorate.app.tasks.stores import headroom
 from quorate.app.values.json import timestamp
 from quorate.store.views import Limit
 from quorate.testing import run_app
@@ -26,6 +27,8 @@ HOUR = 3600
 @pytest.fixture(autouse=True)
 def _watch_closely(monkeypatch):
     monkeypatch.setattr(early, "PAUSE_SECONDS_MAX", 0.005)
+    monkeypatch.setattr(erasure, "USAGE_SECONDS_MIN", 0.005)
+    monkeypatch.setattr(erasure, "USAGE_SECONDS_MAX", 0.005)
 
 
 async def has_room(client):
@@ -98,7 +101,7 @@ async def test_full_store_keeps_young_failed_open_and_exempt_runs(monkeypatch):
 
 
 @in_event_loop
-async def test_oldest_runs_go_first_whatever_their_task_start_and_former_retention(monkeypatch):
+async def test_oldest_runs_go_first_whatever_their_task_and_former_retention(monkeypatch):
     monkeypatch.setattr(oldest, "FIRST_PAGE_RUNS", 2)
     ids = [f"{number:02}" for number in range(40)]
     async with quorate.aio.local() as client:
@@ -159,30 +162,6 @@ async def test_history_that_may_be_erased_counts_as_room_for_outcomes(monkeypatc
             await start_tasks(12)
 
 
-@in_event_loop
-async def test_starts_wait_for_an_erasure_that_is_late(monkeypatch):
-    monkeypatch.setattr(brake, "WAIT_SECONDS", PATIENCE)
-    mill, is_braking = Mill(min_retention=0), asyncio.Event()
-    count_fitting, erase_batch = brake.StartBrake._count_tasks_that_fit, early.EarlyErasure._erase_batch
-
-    async def note_braking(self):
-        (is_braking.set if (count := await count_fitting(self)) < 0 else is_braking.clear)()
-        return count
-
-    async def erase_late(*arguments):
-        await is_braking.wait()
-        return await erase_batch(*arguments)
-
-    monkeypatch.setattr(brake.StartBrake, "_count_tasks_that_fit", note_braking)
-    monkeypatch.setattr(early.EarlyErasure, "_erase_batch", erase_late)
-    async with quorate.aio.local() as client, mill.app.run(client, ttl=PATIENCE):
-        await mill.ids()  # waits for the rows that the app itself needs
-        await client.set_limits(keys=(await read_usage(client))[Limit.KEYS].used + 600)
-        for _ in range(100):
-            await asyncio.gather(*(mill.grind.at(timeout=PATIENCE).execute("corn") for _ in range(4)))
-        assert 0 < len(await mill.ids(status="completed")) < 200
-
-
 @pytest.mark.parametrize("limit", ["keys", "store_bytes", "client_bytes"])
 @in_event_loop
 async def test_store_takes_twenty_times_as_many_tasks_as_it_can_hold(limit, tmp_path):
@@ -211,6 +190,6 @@ async def test_store_takes_twenty_times_as_many_tasks_as_it_can_hold(limit, tmp_
                 await asyncio.gather(*(mill.grind.at(timeout=PATIENCE).execute(text) for _ in range(wave)))
             await until(lambda: has_room(client))
             await mill.sift.aenqueue_many([(text,)] * 2)
-            await until(lambda: mill.app.running.client.range(prefix="incoming/sift/", limit=1), [])
+            await until(lambda: mill.ids(mill.sift, status="running"), [])
         assert len(await mill.ids(status="failed")) == 10
         assert await mill.ids(status="completed")

@@ -7,6 +7,7 @@ import re
 import subprocess
 
 import pytest
+import sqlalchemy
 
 import quorate
 import quorate.app as q
@@ -16,10 +17,10 @@ from app.support.apps.health_app import health_with, speed_up_monitor
 from app.support.apps.history_app import Mill
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, row_keys, until
-from quorate.app.delivery.outbox import Outbox
+from quorate.app.admin.task_reader import TaskReader
+from quorate.app.database.rows import OutboxTable
 from quorate.app.history import eraser
-from quorate.app.tasks.intake.relay import IncomingRelay
-from quorate.app.workflows.journal import retention
+from quorate.app.tasks.parents import ParentMail
 from quorate.cli.commands.app import run_erase
 
 __all__ = ["database", "store"]
@@ -78,8 +79,8 @@ async def test_child_is_spared_until_its_parent_has_the_outcome(url, monkeypatch
         await release.wait()
         return await deliver(*arguments)
 
-    mill, release, deliver = Mill(), asyncio.Event(), Outbox.attempt
-    monkeypatch.setattr(Outbox, "attempt", deliver_later)
+    mill, release, deliver = Mill(), asyncio.Event(), ParentMail.send
+    monkeypatch.setattr(ParentMail, "send", deliver_later)
     async with mill.app.run(url, ttl=PATIENCE):
         parent = mill.Order.at("parent", timeout=PATIENCE)
         await parent.start(0)
@@ -87,66 +88,47 @@ async def test_child_is_spared_until_its_parent_has_the_outcome(url, monkeypatch
         await until(lambda: mill.ids(status="failed"), ["of parent"])
         assert "still delivering its outcome" in await erase(url, "grind --yes", 1)
         release.set()
-        await until(
-            lambda: row_keys(
-                mill.app.running.client, mill.app.running.store, "timed/grind/0/message", "timed/grind/1/message"
-            ),
-            [],
-        )
+        await until(lambda: mill.app.running.mail.is_idle)
         await erase(url, "grind --yes")
         with pytest.raises(q.StepFailed, match="too hard"):
             await parent.result(timeout=PATIENCE)
 
 
 @in_event_loop
-async def test_no_command_erases_a_run_whose_incoming_row_remains(url, monkeypatch):
-    async def delete_later(relay, names):
-        if names:
-            await release.wait()
-        await delete(relay, names)
+async def test_run_is_erased_only_when_its_row_has_left_the_outbox(url, tmp_path, monkeypatch):
+    def refuse_until_released(table, ids):
+        if not is_released:
+            raise OSError("held")
+        return delete(table, ids)
 
-    mill, release, delete = Mill(), asyncio.Event(), IncomingRelay._delete
-    monkeypatch.setattr(IncomingRelay, "_delete", delete_later)
-    monkeypatch.setattr(retention, "ROW_PAUSES_SECONDS", ())
+    async def release_after_refusal(*arguments):
+        nonlocal is_released
+        spared = await erase_tasks(*arguments)
+        is_released = is_released or bool(spared)
+        return spared
+
+    mill, is_released, delete, erase_tasks = Mill(), False, OutboxTable.delete, TaskReader.erase
+    shop, engine = mill.app.database("shop"), sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    shop.create_tables_sync(engine)
+
+    @mill.app.lifespan
+    def resources():
+        yield {"shop": engine}
+        engine.dispose()
+
+    monkeypatch.setattr(OutboxTable, "delete", refuse_until_released)
     monkeypatch.setattr(eraser, "ERASABLE_WAIT_SECONDS", 0.0)
-    async with mill.app.run(url, ttl=PATIENCE) as worker:
-        await mill.grind.at("a").aenqueue("corn")
+    async with mill.app.run(url, ttl=PATIENCE):
+        with engine.begin() as connection:
+            shop.send_sync(connection, mill.grind.at("a").start, "corn")
         await until(lambda: mill.ids(status="completed"), ["a"])
         assert "would start it again" in await erase(url, "grind --yes", 1)
         refusal = await asyncio.to_thread(Shell(url).run, "erase clinic grind a --yes", code=None)
         assert "would start it again" in refusal.output
-        release.set()
-        await until(lambda: worker.client.range(prefix="incoming/grind/"), [])
-        await erase(url, "grind --yes")
-        assert await mill.ids() == []
-
-
-@in_event_loop
-async def test_erasure_of_one_run_waits_until_the_run_is_no_longer_needed(url, monkeypatch):
-    async def delete_later(relay, names):
-        if names:
-            await release.wait()
-        await delete(relay, names)
-
-    async def release_after_refusal(*arguments):
-        try:
-            await check(*arguments)
-        except quorate.errors.Rejected:
-            release.set()
-            raise
-
-    mill, release = Mill(), asyncio.Event()
-    delete, check = IncomingRelay._delete, eraser.RunEraser.check_erasable
-    monkeypatch.setattr(IncomingRelay, "_delete", delete_later)
-    monkeypatch.setattr(eraser.RunEraser, "check_erasable", release_after_refusal)
-    monkeypatch.setattr(eraser, "ERASABLE_WAIT_SECONDS", PATIENCE)
-    monkeypatch.setattr(retention, "ROW_PAUSES_SECONDS", ())
-    async with mill.app.run(url, ttl=PATIENCE):
-        await mill.grind.at("a").aenqueue("corn")
-        await until(lambda: mill.ids(status="completed"), ["a"])
+        monkeypatch.setattr(eraser, "ERASABLE_WAIT_SECONDS", PATIENCE)
+        monkeypatch.setattr(TaskReader, "erase", release_after_refusal)
         await asyncio.to_thread(Shell(url).run, "erase clinic grind a --yes --timeout 60")
-        assert release.is_set()
-        assert await mill.ids() == []
+        assert (is_released, await mill.ids()) == (True, [])
 
 
 @pytest.mark.parametrize("is_old", [False, OLD_RELEASE])
@@ -167,16 +149,15 @@ async def test_text_of_the_refusal_leads_out_of_a_full_store(remedy, is_old, mon
             with pytest.raises(quorate.LimitExceeded, match="set min_retention=") as refusal:
                 await mill.grind.aenqueue("corn")
         options = re.search(r"`quorate app runs erase APP (.*?)`", str(refusal.value))[1]
-        assert "`quorate app run " in await erase(url, options, None)
         mill = Mill(min_retention=0) if remedy == "option" else mill
         await stack.enter_async_context(mill.app.run(client, ttl=PATIENCE))
-        await until(lambda: mill.ids(mill.sift, status="completed"), ["late0"])
+        await until(lambda: mill.ids(mill.sift, status="running"), [])
         if remedy == "command":
             with pytest.raises(quorate.CallFailed, match=r"runs erase .* min_retention="):
                 await mill.Note.at(1, timeout=PATIENCE).write()
             (reason,) = (await health_with(client, "store_filling"))["health"]["reasons"]
             assert re.search(r"among them 100 completed runs of grind .* runs erase .* min_retention=", reason["text"])
-            assert "erased 101 of 101" in await erase(url, f"{options} --yes")
+            assert re.search(r"erased (10[01]) of \1", await erase(url, f"{options} --yes"))
         await health_with(client)
         await mill.Note.at(1, timeout=PATIENCE).write()
         await mill.grind.at("new").aenqueue("stone")

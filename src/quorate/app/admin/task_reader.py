@@ -6,12 +6,13 @@ A search treats the lists of a task as one index. A *position* in it is the name
 from __future__ import annotations
 
 import struct
+import time
 from collections.abc import AsyncIterator
 from typing import Any, Final, cast, final
 
 from msgspec.structs import replace
 
-from quorate.app.admin.connection import Admin
+from quorate.app.admin.connection import Admin, NoWorker
 from quorate.app.admin.task_desk import TaskDesk
 from quorate.app.admin.task_requests import (
     Among,
@@ -25,11 +26,12 @@ from quorate.app.admin.task_requests import (
     TaskPage,
 )
 from quorate.app.tasks.row import TaskRow
-from quorate.errors import InvalidArgument, NoSuchRun
+from quorate.errors import InvalidArgument, NoSuchRun, QuorateError, Unreachable
 
 __all__ = ["TaskReader", "range_of"]
 
 PAGE_ROWS: Final = 256
+RETRY_SECONDS: Final = 0.1
 
 _TIME: Final = struct.Struct(">d")
 """The bytes of positive times sort as the times do."""
@@ -118,10 +120,22 @@ class TaskReader:
 
     async def change(self, request: ChangeTask) -> None:
         """Change a run. Raises NoSuchRun, RunEnded or InvalidArgument if that is not possible."""
-        await self._ask(request, object)
+        await (self._ask_to_change(request, object) if self._desk is None else self._desk.serve(request))
 
     async def erase(self, request: EraseTasks) -> dict[str, str]:
         """See :class:`EraseTasks`. A worker is asked if one runs, because it can look into the outboxes."""
-        if self._admin.table.workers:
-            return await self._admin.ask_any(request, dict[str, str])
-        return await self._ask(request, dict[str, str])
+        ask = self._ask_to_change if self._admin.table.workers else self._ask
+        return await ask(request, dict[str, str])
+
+    async def _ask_to_change[T](self, request: DeskRequest, result: type[T]) -> T:
+        """Send a change to any worker. Retry only if it certainly was not made."""
+        admin, deadline = self._admin, time.monotonic() + self._admin.timeout
+        refusal: QuorateError = NoWorker("the last worker has stopped: repeat this")
+        while admin.table.workers and time.monotonic() < deadline:
+            for worker in admin.workers():
+                try:
+                    return await admin.ask(worker, request, result, admin.timeout)
+                except Unreachable as error:
+                    refusal = error
+            await admin.watcher.change(RETRY_SECONDS)
+        raise refusal
