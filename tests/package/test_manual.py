@@ -71,10 +71,13 @@ def test_page_of_the_guide_stays_below_its_word_limit(page: str) -> None:
     assert words < GUIDE_WORDS_MAX, f"{page} has {words:,} words: split it by topic"
 
 
-def test_index_lists_every_page_for_a_repository_browser_and_for_sphinx() -> None:
-    index = PAGES["docs/index.md"]
-    pages = {page.removeprefix("docs/").removesuffix(".md") for page in PAGES.keys() - {"README.md", "docs/index.md"}}
-    assert set(re.findall(r"\]\(([^)#]+)\.md", index)) == pages
+@pytest.mark.parametrize(("folder", "other"), [("docs/", "internals/index"), ("docs/internals/", "../index")])
+def test_index_lists_every_page_for_a_repository_browser_and_for_sphinx(folder: str, other: str) -> None:
+    """The pages for contributors have their own index, and are not in the users' contents."""
+    index = PAGES[f"{folder}index.md"]
+    names = (page.removeprefix(folder).removesuffix(".md") for page in PAGES if page.startswith(folder))
+    pages = {name for name in names if name != "index" and not name.startswith("internals/")}
+    assert set(re.findall(r"\]\(([^)#]+)\.md", index)) == pages | {other}
     trees = "".join(re.findall(r"^:hidden:\n\n(.*?)^```", index, re.M | re.S))
     assert sorted(re.findall(r"([\w/-]+)>?$", trees, re.M)) == sorted(pages)
     assert "](docs/index.md)" in README
