@@ -46,7 +46,7 @@ _log = logging.getLogger("quorate.app")
 async def find_needed_rows(rows: Sequence[TaskRow], storage: Storage, sources: RowSources) -> set[RowKey]:
     """Return the ended rows that must stay: a parent lacks their outcome, or something could start them again."""
     needed = {row.key for row in rows if row.parents}
-    origins = list({row.origin for row in rows if row.origin is not None})
+    origins = list(dict.fromkeys(row.origin for row in rows if row.origin is not None))
     repeats = dict(zip(origins, await gather_all([may_repeat(storage, origin) for origin in origins]), strict=True))
     needed.update(row.key for row in rows if row.origin is not None and repeats[row.origin])
     by_task: dict[str, dict[bytes, bytes]] = {}

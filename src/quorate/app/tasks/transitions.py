@@ -15,7 +15,9 @@ from quorate.app.core.records.slots import Retentions
 from quorate.app.tasks.row import CancelCause, PastAttempt, State, TaskRow
 from quorate.errors import InvalidArgument, RunEnded
 
-__all__ = ["cancel", "end_attempt", "follow_time", "give_back", "lose", "resume", "retry_stuck", "terminate"]
+__all__ = [
+    "cancel", "end_attempt", "follow_time", "give_back", "lose", "resume", "retry_stuck", "terminate", "with_deadline",
+]  # fmt: skip
 
 REPAIRS_KEPT_MAX: Final = 20
 HISTORY_MAX: Final = 1000
@@ -25,12 +27,17 @@ PARENT_RETRY_SECONDS: Final = 2.0
 """If the worker that has ended a row does not reach its parents within this time, the upkeep does."""
 
 
+def with_deadline(row: TaskRow, now: float) -> TaskRow:
+    """Return a row with the cancel of its deadline if that has passed. The upkeep may not have stored it yet."""
+    is_overdue = row.deadline is not None and row.deadline <= now and not row.cancel
+    return replace(row, cancel="deadline") if is_overdue else row
+
+
 def end_attempt(
     row: TaskRow, entry: JournalEntry, fault: tuple[str, str] | None, now: float, retentions: Retentions
 ) -> TaskRow:
     """Store what an attempt has left: an outcome, the time of a retry, or the reason and line of a ``fault``."""
-    if row.deadline is not None and row.deadline <= now and not row.cancel:
-        row = replace(row, cancel="deadline")
+    row = with_deadline(row, now)
     if entry.value and fault is None and (not row.cancel or entry.mark is not None):
         return _end(row, "completed", now, retentions, entry=entry)  # a committed transaction wins over a cancel
     if row.cancel and not _may_have_committed(entry):
@@ -49,6 +56,7 @@ def end_attempt(
 
 def give_back(row: TaskRow, now: float, retentions: Retentions) -> TaskRow:
     """Let an executing row wait at its old position, because its attempt has not begun or was stopped."""
+    row = with_deadline(row, now)
     if row.cancel and not _may_have_committed(row.entry):
         return _end_canceled(row, now, retentions)
     return replace(row, state="waiting", claim=None)

@@ -179,7 +179,10 @@ class Execution(Site):
         self.engine.tasks.loop.call_soon(self._begin_attempt, row, context=self._executor.context)
 
     def _begin_attempt(self, row: TaskRow) -> None:
-        program, is_canceled = self.program, bool(self.claimed.row.cancel)
+        program, claimed = self.program, self.claimed.row
+        if claimed.deadline is not None:
+            claimed = transitions.with_deadline(claimed, self._executor.now())
+        is_canceled = bool(claimed.cancel)
         if self._is_stopped or not self.may_begin():
             self._end()
             return

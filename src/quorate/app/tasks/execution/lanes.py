@@ -20,7 +20,7 @@ from quorate.errors import QuorateError
 __all__ = ["Lanes", "Surroundings"]
 
 SURVEY_LANES = 128
-"""A survey returns this many lanes, and one more for each task."""
+"""A survey returns this many lanes, and two more for each task. So it has one whole group behind its start."""
 KNOWN_LANES_MAX: Final = 1024
 """If more lanes are reported than this, they are forgotten and surveyed."""
 FRESH_SECONDS_MIN: Final = 0.01
@@ -108,7 +108,7 @@ class Lanes:
     async def survey(self, tasks: frozenset[str]) -> None:
         """Read the lanes of these tasks, or the most urgent ones if there are many."""
         self.forget()
-        began, limit = time.monotonic(), SURVEY_LANES + len(tasks)
+        began, limit = time.monotonic(), SURVEY_LANES + 2 * len(tasks)
         survey = await self._store.survey(tasks, None, limit)
         self.turns.adopt(survey.turns)
         lanes = list(survey.lanes)

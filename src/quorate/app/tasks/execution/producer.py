@@ -97,7 +97,7 @@ class Producer:
         known = self.lanes.known
         ready = self._find_ready(room) if known else frozenset()
         for priority in sorted(known, reverse=True) if ready else ():
-            groups = {group: tuple(ready.intersection(tasks)) for group, tasks in known[priority].items()}
+            groups = {group: tuple(filter(ready.__contains__, tasks)) for group, tasks in known[priority].items()}
             if groups := {group: tasks for group, tasks in groups.items() if tasks}:
                 return priority, groups
         return 0, {}
