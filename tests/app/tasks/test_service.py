@@ -105,11 +105,11 @@ async def test_start_that_is_repeated_after_the_end_of_its_run_starts_nothing(st
 async def test_worker_that_freezes_before_its_insert_starts_no_second_run(starter, monkeypatch):
     shop, insert, frozen = Shop(), TaskService._insert, []
 
-    async def freeze_once(service, row):
+    async def freeze_once(service, incoming, row):
         if not frozen:
             frozen.append(row)
             raise RequestTimeout("no answer")
-        return await insert(service, row)
+        return await insert(service, incoming, row)
 
     monkeypatch.setattr(TaskService, "_insert", freeze_once)
     async with run_app(shop.app, workers=2) as rig:
@@ -204,7 +204,7 @@ async def test_run_stays_until_its_parent_has_the_outcome(monkeypatch):
 async def test_start_that_its_parent_has_given_up_cannot_take_effect_later(monkeypatch):
     shop, held = Shop(), []
 
-    async def hold(service, row):
+    async def hold(service, incoming, row):
         held.append(row)
         raise Rejected("not now")
 

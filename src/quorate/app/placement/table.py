@@ -12,7 +12,7 @@ Pure: the table is fed with rows and events. All its rows share one prefix, so t
     live/drains/<worker>                a worker that has to hand over all its slots
     live/pauses/queue/<queue>           empty; no worker begins a task of that queue
     live/pauses/task/<task>             empty; the same for one task
-    live/incoming                       a format; the app has enqueued a task through the cluster
+    live/enqueuing                      a format; callers may store the rows of tasks as keys
     live/certificates/<number>          a certificate for connections between workers, if they are encrypted
     live/imported                       when the state was last imported, in seconds since 1970
 """
@@ -71,7 +71,7 @@ INDEXES: Final = "live/indexes/"
 CORDONS: Final = "live/cordons/"
 DRAINS: Final = "live/drains/"
 PAUSES: Final = "live/pauses/"
-HAS_INCOMING: Final = "live/incoming"
+HAS_INCOMING: Final = "live/enqueuing"
 CERTIFICATES: Final = "live/certificates/"
 IMPORTED: Final = "live/imported"
 

@@ -49,6 +49,8 @@ class TaskService:
     def __init__(self, host: Host, parts: ServiceParts) -> None:
         self._host, self._parts, self._runtime = host, parts, host.environment.runtime
         self._inserts = Batcher(parts.editor.insert)
+        self._stored_starts = Batcher(functools.partial(parts.editor.insert, may_use_reserve=True))
+        """A start that is a stored message has been accepted, and takes room until it has become a row."""
         self._last_changes: dict[RowKey, asyncio.Future[None]] = {}
         """The end of each run's latest request that changes it. Such requests keep the order of their arrival."""
         self._change_count = 0
@@ -56,6 +58,7 @@ class TaskService:
     async def close(self) -> None:
         """Fail the starts that are not stored yet."""
         await self._inserts.close()
+        await self._stored_starts.close()
 
     def receive(self, incoming: Incoming) -> None:
         """Begin a request. Raises an error only if it was not started."""
@@ -101,7 +104,7 @@ class TaskService:
             return DECLINED
         if incoming.is_transaction:
             now, editor = self._parts.now(), self._parts.editor
-            run._request = Request(incoming, run._row_key, now, editor, self._insert)
+            run._request = Request(incoming, run._row_key, now, editor, functools.partial(self._insert, incoming))
             if incoming.kind == "message":
                 await _refusing(self._check_sender(incoming))
             if incoming._is_skipped if type(incoming) is IncomingMessage else incoming.extra.skip:
@@ -125,8 +128,9 @@ class TaskService:
             raise
         return _FALSE if type(incoming) is IncomingMessage else result
 
-    def _insert(self, row: TaskRow) -> Awaitable[bool]:
-        return self._inserts.submit(row, row.key, len(row.input))
+    def _insert(self, incoming: Incoming, row: TaskRow) -> Awaitable[bool]:
+        batcher = self._stored_starts if type(incoming) is IncomingMessage else self._inserts
+        return batcher.submit(row, row.key, len(row.input))
 
     async def _call_method(self, run: TaskRuns, incoming: Incoming, arguments: tuple[Any, ...]) -> Any:
         if incoming.is_stream:

@@ -15,6 +15,7 @@ from quorate.app.common.durations import FOREVER_SECONDS, to_seconds
 from quorate.app.common.names import list_names
 from quorate.app.core.records.runs import END, INPUT, JournalEntry, Kind, Status
 from quorate.app.core.records.slots import Declaration, Offer
+from quorate.app.core.records.tasks import TASK
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.placement.table import Table, explain_undeclared
@@ -338,4 +339,5 @@ def _stand_in_definition(app: str, workflow: str, declaration: Declaration) -> D
         raise AssertionError("references to runs are made by their caller")
 
     declarer = Declarer(app, Extensions(), no_runtime)
-    return Definition(declarer, type(workflow, (Runs,), {}), declaration, is_internal=True)
+    members = {"by_status": None} if declaration == TASK else {}  # a task has no index
+    return Definition(declarer, type(workflow, (Runs,), members), declaration, is_internal=True)
