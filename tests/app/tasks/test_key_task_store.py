@@ -106,6 +106,15 @@ async def test_wait_for_rows_ignores_other_tasks_and_rows_that_are_claimed_alrea
         assert (await waiting).lanes == [(0, "g", "work")]
 
 
+@in_event_loop
+async def test_peek_removes_the_marker_of_an_empty_lane():
+    async with own_store() as (_, store):
+        await store.insert([row := new_row("a")])
+        await store.exchange([Change((await store.get([row.key]))[0], None)])
+        assert await store.peek([row.lane], 8) == [[]]
+        assert (await store.survey(["work"], None, 9)).lanes == []
+
+
 def test_thread_inserts_under_a_guard_and_changes_rows():
     with quorate.local() as client:
         core, row = client._core, new_row("a")

@@ -237,6 +237,17 @@ async def test_drained_lane_leaves_the_survey_and_returns_with_a_row(open_store)
 
 
 @in_event_loop
+async def test_peek_returns_the_first_due_times_of_each_lane(open_store):
+    async with open_store() as store:
+        await store.insert(
+            [new_row(f"r{delay}", due=NOW + delay) for delay in (3, 0, 2.5, 1)] + [new_row("g", group="g")]
+        )
+        await claim_rows(store, 1)
+        lanes = [Lane(0, "", "work"), Lane(1, "", "work"), Lane(0, "g", "work")]
+        assert await store.peek(lanes, 2) == [[NOW + 1, NOW + 2.5], [], [NOW]]
+
+
+@in_event_loop
 async def test_wait_for_rows_ends_for_a_row_that_comes_before_or_during_the_call(open_store):
     async with open_store() as store, open_store() as writer:
         await writer.insert([new_row("first"), new_row("late", state="delayed", group="g")])

@@ -21,11 +21,11 @@ def in_batches[T](items: Sequence[T], size: int) -> list[list[T]]:
     return [list(items[start : start + size]) for start in range(0, len(items), size)]
 
 
-async def read_each[T](names: Iterable[str], read: Callable[[str], Awaitable[T]]) -> dict[str, T]:
+async def read_each[K, T](names: Iterable[K], read: Callable[[K], Awaitable[T]]) -> dict[K, T]:
     """Return the result of ``read`` for each name, in their order. A few reads run at a time, and an error ends all."""
     ordered = list(names)
     unread = iter(ordered)
-    results: dict[str, T] = {}
+    results: dict[K, T] = {}
 
     async def keep_reading() -> None:
         for name in unread:

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Literal, cast, final
 
 from quorate.aio import Client
+from quorate.app.common.batches import read_each
 from quorate.app.core._core import run_value_max
 from quorate.app.core.records.runs import Status
 from quorate.app.stores.reserve import read_usage
@@ -30,7 +31,7 @@ from quorate.app.tasks.stores.interface import (
     TimeIndex,
     Want,
 )
-from quorate.app.tasks.stores.keys_claims import claim_by_reading
+from quorate.app.tasks.stores.keys_claims import claim_by_reading, read_front
 from quorate.app.tasks.stores.keys_layout import (
     DUE,
     LISTED,
@@ -166,6 +167,11 @@ class KeyTaskStore:
     async def survey(self, tasks: Collection[str], start: tuple[int, str] | None, limit: int) -> Survey:
         """See :class:`TaskStore`."""
         return await self._run(survey_lanes(self._core, tasks, start, limit))
+
+    async def peek(self, lanes: Sequence[Lane], count: int) -> list[list[float]]:
+        """See :class:`TaskStore`."""
+        fronts = await read_each(lanes, lambda lane: self._run(read_front(self._core, lane, count)))
+        return [[decode_time(name) for name, _ in fronts[lane][0]] for lane in lanes]
 
     async def wait_for_rows(self, tasks: Collection[str], since: Mark) -> News:
         """See :class:`TaskStore`. A lane that has become empty again is no news."""

@@ -7,10 +7,12 @@ takes a random part of those rows. Its next request begins at the front again, s
 from __future__ import annotations
 
 import heapq
-import random
+import math
 from typing import Final
 
 from quorate.api.core import Core
+from quorate.app.common.entropy import random_bits
+from quorate.app.tasks.row import Lane
 from quorate.app.tasks.stores.interface import Claimed, Stored, Want
 from quorate.app.tasks.stores.keys_layout import layout_of
 from quorate.app.tasks.stores.keys_reads import Entry, get_keys, list_earliest, list_keys, load_rows
@@ -20,7 +22,7 @@ from quorate.client.keys import prefix_end
 from quorate.errors import having_done
 from quorate.store.commands import compare, do_delete, do_put
 
-__all__ = ["claim_by_reading", "load_claimed"]
+__all__ = ["claim_by_reading", "load_claimed", "read_front"]
 
 SPREADS: Final = (1, 4, 8, 16, 16, 16)
 """For each attempt, how many times the wanted rows it chooses from."""
@@ -36,7 +38,7 @@ def claim_by_reading(core: Core, want: Want, stamp: bytes) -> Flow[Claimed]:
         keys, has_more = yield from _list_first(core, want, count * spread)
         if not keys:
             return Claimed([], has_more)
-        first = random.randrange(0, len(keys), count)
+        first = count * (random_bits(32) % math.ceil(len(keys) / count))
         chosen = keys[first : first + count]
         existing = yield from get_keys(core, chosen)
         conditions, operations, values, size = [], [], {}, 0
@@ -61,17 +63,26 @@ def load_claimed(core: Core, homes: list[Entry]) -> Flow[list[Stored]]:
 
 def _list_first(core: Core, want: Want, limit: int) -> Flow[tuple[list[bytes], bool]]:
     """Return the first waiting keys of the wanted lanes, and whether more follow."""
-    layout = layout_of(core.prefix)
     lanes, has_more = [], False
     for task in want.tasks:
-        folder = layout.waiting + layout.lane_folder(want.priority, want.group, task)
-        page = yield from list_earliest(core, folder, limit)
-        if not page.keys and not page.has_more:
-            has_more |= not (yield from _remove_marker(core, layout.marker(want.priority, want.group, task), folder))
-        lanes.append([(key[len(folder) :], key) for key in page.keys])
-        has_more |= page.has_more
+        front, is_longer = yield from read_front(core, Lane(want.priority, want.group, task), limit)
+        lanes.append(front)
+        has_more |= is_longer
     keys = [key for _, key in heapq.merge(*lanes)]
     return keys[:limit], has_more or len(keys) > limit
+
+
+def read_front(core: Core, lane: Lane, limit: int) -> Flow[tuple[list[tuple[bytes, bytes]], bool]]:
+    """Return the first keys of a lane, each after its name in the lane, and whether more follow.
+
+    An empty lane loses its marker.
+    """
+    layout = layout_of(core.prefix)
+    folder = layout.waiting + layout.lane_folder(*lane)
+    keys, has_more, _ = yield from list_earliest(core, folder, limit)
+    if not keys and not has_more:
+        has_more = not (yield from _remove_marker(core, layout.marker(*lane), folder))
+    return [(key[len(folder) :], key) for key in keys], has_more
 
 
 def _remove_marker(core: Core, key: bytes, folder: bytes) -> Flow[bool]:

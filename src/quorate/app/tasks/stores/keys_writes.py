@@ -206,7 +206,7 @@ def commit_writes(
             signals.update(write.signals)
             if write.input_put:
                 operations.append(write.input_put)
-        operations += [do_put(key, b"") for key in signals]
+        operations += [do_put(key, b"") for key in sorted(signals)]
         conditions = guards + [write.condition for write in writes]
         result = yield from commit(core, conditions, operations + last_operations, timeout, may_use_reserve)
         if has_succeeded(result):
