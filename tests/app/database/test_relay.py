@@ -308,7 +308,7 @@ async def test_later_row_waits_for_the_answer_to_a_start(open_till):
             return await proceed()
 
         async with till.run() as rig:
-            await till.send(((run := till.double.at("a", after=3600)).start, 1))
+            await till.send(((run := till.Checkout.at("a")).start, 0))
             await until(lambda: methods, ["start"])
             await till.send((run.cancel,), (till.Account.at("anna").add, "passes"))
             await until(lambda: "add" in methods)
@@ -328,12 +328,12 @@ async def test_worker_stops_without_waiting_for_the_check_of_a_row(open_till, mo
 
     async with open_till() as till, till.run(workers=1) as rig:
         monkeypatch.setattr(rig.workers[0].host.inbox.sources, "_read", get_no_answer)
-        await till.send((till.double.at("a").start, 1))
+        await till.send((till.Checkout.at("a").start, 2))
         await until(lambda: bool(checks))
         await rig.workers.pop().__aexit__()
         assert "was interrupted" not in caplog.text
         await rig.start_worker()
-        assert await till.double.at("a").result(missing="wait") == 2
+        assert await till.Checkout.at("a").result(missing="wait") == 2
 
 
 @pytest.mark.parametrize("has_crashed", [False, True])
