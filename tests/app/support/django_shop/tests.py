@@ -486,6 +486,9 @@ class Tasks(TransactionTestCase):
         ):
             results = [tasks.add.enqueue(number) for number in range(12)]
             rig.advance(600)
+            self.assertLessEqual({fresh(result).status for result in results}, {"READY", "SUCCESSFUL"})
+            rig.call(rig.aio.kill(rig.aio.workers[0]))  # a task that it has claimed too often is stuck until then
+            rig.advance(600)
             self.assertEqual([fresh(result).return_value for result in results], list(range(12)))
 
 

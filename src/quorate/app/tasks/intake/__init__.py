@@ -1,14 +1,10 @@
-"""Turns the calls of ``enqueue()`` into stored runs.
+"""Turns the calls of ``enqueue()`` into rows. The starts in an outbox are the job of ``database/mover.py``.
 
 ::
 
-    enqueuing.py   enqueue() in its caller;  shared_writes.py lets concurrent calls share a transaction
-    rows.py        the rows that it stores
-    lookups.py     counts them, and checks whether one exists
-    listing.py     keeps their names on Consul, which has no pages
-    relay.py       the singleton that starts their runs;  turns.py reads them in a fair order
-    deputy.py      starts them while the relay's worker is stalled
-    pending.py     lets a request wait until its id has a run
-    brake.py       lets starts wait for the early erasure of min_retention
-    headroom.py    refuses starts before the store is too full for the backlog to drain
+    enqueuing.py       enqueue() in its caller
+    shared_writes.py   lets concurrent calls share a transaction
+    writing.py         stores the rows, in a table or as keys
+    staging.py         a table together with the keys of the callers that cannot reach it
+    mover.py           moves those rows to the table
 """

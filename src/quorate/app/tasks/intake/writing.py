@@ -3,7 +3,7 @@
 A client writes to the table of the app's rows if its own database has that table, and otherwise to keys. Those keys
 are the app's store of tasks, or else the staging area from which workers move the rows to a table; see ``staging.py``.
 
-A write to keys has the condition that the row ``live/incoming`` has this release's format. The first such write of an
+A write to keys has the condition that the row ``live/enqueuing`` has this release's format. The first such write of an
 app stores that row, after it has checked that the app has no old workers. So a process that enqueues has nothing to
 remember or to watch. A migration to another cluster deletes the row, and the app's record then prevents its return.
 
@@ -154,7 +154,7 @@ class _ClientAccess:
 
 
 def _allow_enqueuing(core: Core, task: str, timeout: float | None) -> Flow[None]:
-    """Store the row ``live/incoming``. Raises Unsupported for an old worker, and ConfigError if the app has moved."""
+    """Store the row ``live/enqueuing``. Raises Unsupported for an old worker, and ConfigError if the app has moved."""
     table = Table()
     for row in (yield from core.range("", "", WORKERS, 1, "linearizable", timeout)):
         table.put(row.key, row.value, row.create_revision, row.mod_revision, row.session)
