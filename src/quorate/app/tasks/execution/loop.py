@@ -88,6 +88,9 @@ class ExecutionLoop:
         plan = room.plan()
         if stale := [part for producer in producers for part in producer.find_stale(plan)]:
             await gather_all([lanes.survey(tasks) for lanes, tasks in stale])
+        limited = [task for producer in producers for task in producer.limited.values()]
+        if asks := [task.ask(places, plan) for task in limited if (places := task.find_unasked(plan))]:
+            await gather_all(asks)
         claim = self._new_claim()
         orders = [order for producer in producers for order in producer.plan(plan)] if claim else []
         if orders or not self._completer.is_idle:

@@ -12,11 +12,13 @@ from typing import Final, final
 from quorate.app.limits.client import PermitClient, Ticket
 from quorate.app.tasks.execution.lanes import Lanes, Surroundings
 from quorate.app.tasks.execution.room import RoomPlan
+from quorate.app.tasks.row import Lane
 from quorate.app.tasks.stores.interface import Claimed, Want
 
 __all__ = ["LimitedTask"]
 
 LANE_TICKETS_MAX: Final = 8
+"""A worker asks for so many permits of a lane at once. If others take those rows, the next ones get the permits."""
 LANES_MAX: Final = 1024
 """A worker asks for the permits of at most so many lanes of one task."""
 GRANT_SECONDS: Final = 0.05
@@ -38,12 +40,10 @@ class LimitedTask:
         self.lanes: Final = Lanes(surroundings)
         self.tasks: Final = frozenset((task,))
         self._task, self._client = task, client
-        self._loop = surroundings.tasks.loop
+        self._store, self._loop = surroundings.store, surroundings.tasks.loop
         self._wake: Callable[[], None] = surroundings.wake
         self._is_allowed = False
         self._tickets: dict[_Place, list[Ticket]] = {}
-        self._lane_tickets = 1
-        """How many tickets each lane gets. The number grows while lanes have more rows than were claimed."""
         self._expects_grant_until = self._resting_until = 0.0
         self._unused_since: float | None = None
 
@@ -70,10 +70,41 @@ class LimitedTask:
             self._expects_grant_until = time.monotonic() + GRANT_SECONDS
             self._loop.call_later(GRANT_SECONDS * 1.1, self._wake)
 
+    def find_unasked(self, room: RoomPlan) -> list[_Place]:
+        """Return the known lanes for which this worker should ask for permits now."""
+        if not self.needs_lanes(room):
+            return []
+        places = [(priority, group) for priority, groups in self.lanes.known.items() for group in groups]
+        unasked = [place for place in places if place not in self._tickets]
+        if self.lanes.is_window and places and not unasked:
+            self._pass_window(places)
+            self._resting_until = time.monotonic() + REST_SECONDS
+            self._loop.call_later(REST_SECONDS * 1.1, self._wake)
+        return unasked
+
+    async def ask(self, places: list[_Place], room: RoomPlan) -> None:
+        """Ask for the permits of the first rows of some lanes. Their due times give them their places at the limit."""
+        count = max(min(LANE_TICKETS_MAX, room.count(self.tasks) // len(places)), 1)
+        fronts = await self._store.peek([Lane(*place, self._task) for place in places], count)
+        for (priority, group), due_times in zip(places, fronts, strict=True) if self._is_allowed else ():
+            if due_times:
+                name = f"{self._task} (a task)"
+                tickets = [self._client.ask(name, group, priority, due, self._wake) for due in due_times]
+                self._tickets[priority, group] = tickets
+            else:
+                self.lanes.remove(priority, group, (self._task,))
+        if self.lanes.is_window:
+            self._pass_window(places)
+        self.expect_grant()
+
+    def _pass_window(self, places: list[_Place]) -> None:
+        lanes = self.lanes
+        for priority, group in places:
+            lanes.turns.advance(self.tasks, priority, lanes.turns.order(priority, {group: self.tasks})[0])
+            lanes.remove(priority, group, (self._task,))
+
     def plan(self, room: RoomPlan, lowest_priority: int | None) -> list[tuple[Want, list[Ticket]]]:
         """Return a want for the permits of each lane, with its tickets. Lower priorities must leave ``room`` alone."""
-        if self.needs_lanes(room):
-            self._ask(room.count(self.tasks))
         wants, has_unused = [], False
         for place in sorted(self._tickets, key=lambda place: -place[0]):
             granted = [ticket for ticket in self._tickets[place] if ticket.is_granted]
@@ -93,24 +124,6 @@ class LimitedTask:
             room.reserve(self.tasks, 1)
         return wants
 
-    def _ask(self, free_places: int) -> None:
-        lanes, now, has_asked = self.lanes, time.time(), False
-        places = [(priority, group) for priority, groups in lanes.known.items() for group in groups]
-        count = max(min(self._lane_tickets, free_places // max(len(places), 1)), 1)
-        for priority, group in places:
-            tickets = self._tickets.setdefault((priority, group), [])
-            while len(tickets) < count:
-                tickets.append(self._client.ask(f"{self._task} (a task)", group, priority, now, self._wake))
-                has_asked = True
-            if lanes.is_window:
-                lanes.turns.advance(self.tasks, priority, lanes.turns.order(priority, {group: self.tasks})[0])
-                lanes.remove(priority, group, (self._task,))
-        if has_asked:
-            self.expect_grant()
-        elif lanes.is_window and places:
-            self._resting_until = time.monotonic() + REST_SECONDS
-            self._loop.call_later(REST_SECONDS * 1.1, self._wake)
-
     def _give_up_unused(self, has_unused: bool) -> None:
         if not has_unused:
             self._unused_since = None
@@ -121,8 +134,7 @@ class LimitedTask:
             self._release_all()
 
     def note_answer(self, want: Want, claimed: Claimed) -> None:
-        """Ask for more permits if a lane has further rows, and for none if it is empty."""
-        self._lane_tickets = min(2 * self._lane_tickets, LANE_TICKETS_MAX) if claimed.has_more else 1
+        """Give up the other tickets of a lane that is empty."""
         for ticket in () if claimed.has_more else self._tickets.pop((want.priority, want.group), ()):
             ticket.release()
 

@@ -141,6 +141,9 @@ class TaskStore(Protocol):
     async def survey(self, tasks: Collection[str], start: tuple[int, str] | None, limit: int) -> Survey:
         """Return up to ``limit`` lanes of these tasks, from the priority and group ``start`` on."""
 
+    async def peek(self, lanes: Sequence[Lane], count: int) -> list[list[float]]:
+        """Return the ``due`` of the first ``count`` rows of each lane. This is only a hint, and needs no standby."""
+
     async def wait_for_rows(self, tasks: Collection[str], since: Mark) -> News:
         """Return when a row of one of these tasks has become waiting after a mark, or sometimes without a reason.
 
