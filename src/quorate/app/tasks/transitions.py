@@ -123,9 +123,11 @@ def resume(
     entry = None
     if from_step is None and row.entry is not None:
         entry = replace(row.entry, attempts=0, prevented=0, error=None, value=b"", ended=None, until=None)
+    is_delayed = is_withdrawn and row.entry is None and row.due > now  # it was canceled before its after= had passed
     return replace(
-        row, state="waiting", due=now, entry=entry, generation=row.generation + (from_step is not None), cancel="",
-        repairs=repairs, reason="", line="", error=None, ended=None, erase_at=None, spare_at=None, remind_at=None,
+        row, state="delayed" if is_delayed else "waiting", due=row.due if is_delayed else now, entry=entry,
+        generation=row.generation + (from_step is not None), cancel="", repairs=repairs, reason="", line="", error=None,
+        ended=None, erase_at=None, spare_at=None, remind_at=None,
     )  # fmt: skip
 
 
