@@ -256,7 +256,8 @@ class Caller(BaseCaller):
 
     async def _choose_server(self, outgoing: Outgoing) -> None:
         """Connect to a worker for a request to a task, and make it the request's ``successor``."""
-        servers, task, failed = self._servers, outgoing.reference.definition, outgoing.owner
+        servers, task = self._servers, outgoing.reference.definition
+        failed: Claim | None = outgoing.owner
         if isinstance(outgoing.refusal, Indeterminate):  # see tasks/service/requests.py
             outgoing.call.extra = outgoing.call.extra or Extra()
             outgoing.call.extra.inherited = 1

@@ -59,7 +59,8 @@ class Servers:
         if (choice := self._choices.get(task.name)) is None:
             workers = [worker for worker in self._table.workers.values() if task.name in worker.offers]
             best = min(workers, key=functools.partial(self._rank, task), default=None)
-            choice = self._choices[task.name] = best and Claim(best.name, best.session, 0), len(workers) > 1
+            claim = None if best is None else Claim(best.name, best.session, 0)
+            choice = self._choices[task.name] = claim, len(workers) > 1
         return choice
 
     def _rank(self, task: Definition, worker: Worker) -> tuple[float, bool, bool, bool, str]:
