@@ -14,9 +14,6 @@ import quorate.aio
 import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
-from app.tasks.test_queues import Shop
-from app.tasks.test_stored_tokens import owner_beside_executor
-from quorate.app.delivery import start_sender
 from quorate.app.workflows.machine import commits
 from quorate.app.workflows.operations import answers
 
@@ -108,20 +105,9 @@ def declare_kinds():
         async def run(self, children: int) -> int:
             return sum(await asyncio.gather(*(Count.at(f"{self.id}-{n}").execute(1) for n in range(children))))
 
-    @app.task
-    async def note(cents: int) -> None:
-        pass
-
-    @app.task
-    def note_in_thread(cents: int) -> None:
-        pass
-
     return app, {
         "one step": lambda id: Count.at(id, timeout=PATIENCE).execute(1),
         "three steps": lambda id: Count.at(id, timeout=PATIENCE).execute(3),
-        "task": lambda id: note.at(id, timeout=PATIENCE).start(500),
-        "plain function": lambda id: note_in_thread.at(id, timeout=PATIENCE).start(500),
-        "delayed task": lambda id: note.at(id, after=1e-6, timeout=PATIENCE).start(500),
         "one child": lambda id: Parent.at(id, timeout=PATIENCE).execute(1),
         "ten children": lambda id: Parent.at(id, timeout=PATIENCE).execute(CHILDREN),
     }
@@ -132,9 +118,6 @@ def declare_kinds():
 BUDGETS = {
     "one step": Cost(1, 1, 2, 8, 93),
     "three steps": Cost(1, 1, 4, 10, 116),
-    "task": Cost(1, 1, 2, 8, 126),
-    "plain function": Cost(1, 1, 2, 8, 146),
-    "delayed task": Cost(3, 1, 4, 17, 410),
     "one child": Cost(3, 3, 9, 28, 500),
     "ten children": Cost(21, 21, 45, 153 + 7, 3300),
 }
@@ -153,36 +136,23 @@ async def test_run_stays_within_its_budget(kind, monkeypatch):
     assert cost.is_within(BUDGETS[kind]), cost
 
 
-WHOLE_LIFE = {
-    "enqueue": "incoming",
-    "start": "search search state",
-    "deletion of the row": "incoming",
-    "take": "reminders search state",
-    "end": "reminders reminders search search state",
-    "erasure": "reminders search state",
-}
-"""The folder of each row that each commit writes or deletes."""
-
-
 @in_event_loop
-async def test_whole_life_of_an_enqueued_task_on_another_worker(monkeypatch):
-    monkeypatch.setattr(start_sender, "ANSWER_SECONDS", PATIENCE)
-    shop, writes = Shop(retention=0), collections.defaultdict(list)
-    async with quorate.aio.local() as client, owner_beside_executor(shop, client) as (owner, id):
+async def test_executing_a_task_takes_one_request_and_three_commits():
+    app = q.App("costs")
 
-        async def live():
-            count = len(shop.begun)
-            await shop.work.at(id, timeout=PATIENCE).aenqueue("x" * 200)
-            await until(lambda: len(shop.begun), count + 1)
-            await until(lambda: owner.client.count(prefix="state/work/"), 0)
+    @app.task
+    async def note(cents: int) -> None:
+        pass
 
-        await live()  # the first task also starts the relay
-        async with owner.client.watch("", prefix=True) as watch:
-            await live()
-            await owner.client.put("end", b"")
+    async with quorate.aio.local() as client, app.run(client, ttl=PATIENCE) as worker:
+        await note.at(timeout=PATIENCE).execute(1)
+        requests, revisions = Meter(worker)._count_requests(), set()
+        async with worker.client.watch("", prefix=True) as watch:
+            await note.at(timeout=PATIENCE).execute(2)
+            await worker.client.put("end", b"")
             async for event in watch:
                 if event.key == b"end":
                     break
-                if b"/work/" in event.key or b"outbox" in event.key:
-                    writes[event.revision].append(event.key.partition(b"/")[0].decode())
-    assert sorted(" ".join(sorted(folders)) for folders in writes.values()) == sorted(WHOLE_LIFE.values())
+                if event.key.startswith(b"task-"):
+                    revisions.add(event.revision)
+        assert (Meter(worker)._count_requests() - requests, len(revisions)) == (1, 3)  # the start, its claim, its end

@@ -104,7 +104,7 @@ async def test_last_failure_is_kept_and_reported_once(place, events):
 @in_event_loop
 async def test_each_kind_of_last_failure_is_one_event_for_each_run(events):
     app, shared_error = q.App("kinds"), OSError("the error of a future that many tasks await")
-    once = {"slots": 1, "retry": q.Retry(attempts=1)}
+    once = {"retry": q.Retry(attempts=1)}
 
     @app.task(**once)
     async def shared() -> None:
@@ -147,7 +147,7 @@ async def test_dead_child_is_retried_whatever_the_policy_covers(events):
 
 
 @in_event_loop
-async def test_attempt_in_another_worker_than_the_owner_keeps_its_worker_and_traceback(events):
+async def test_attempt_in_another_worker_keeps_its_worker_and_traceback(events):
     app = q.App("split")
     queue = app.queue("pdf")
 
@@ -160,7 +160,6 @@ async def test_attempt_in_another_worker_than_the_owner_keeps_its_worker_and_tra
         async with app.run(client, name="executor"):
             with pytest.raises(q.StepFailed):
                 await run.result(timeout=PATIENCE)
-            assert ("render", 0) in owner.host.owned
         report = await report_of(owner, run)
     assert [failure.worker for failure in report.steps[0].failures] == ["executor", "executor"]
     assert 'raise OSError("no font")' in report.traceback
