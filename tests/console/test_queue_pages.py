@@ -1,7 +1,6 @@
 """Queues and tasks in the console: their table, pauses, lists, and the cancel of all runs that match a filter."""
 
 import asyncio
-import html
 import re
 from types import SimpleNamespace
 
@@ -139,7 +138,7 @@ def test_schedules_made_at_run_time_are_listed(post):
 
 
 @on_every_store
-def test_pages_without_workers_read_the_store_and_say_what_needs_one(post):
+def test_pages_without_workers_read_the_store_and_cancel_tasks(post):
     http = post.http
     post.running.close()
     page = until(lambda: "No worker runs." in (text := words(http.get("/app"))) and "mail paused no" in text and text)
@@ -147,8 +146,9 @@ def test_pages_without_workers_read_the_store_and_say_what_needs_one(post):
     until(lambda: re.search("mail .* mostly letter 6 .* 1 failed stamp ValueError", words(http.get("/app"))))
     assert listed(http, "arguments=ben") == listed(http, "id=parcel-0") == ["parcel-0"]
     assert "default paused" in words(act(http, "/app", "Pause queue"))
-    for link in (CANCEL_ALL, "/action?action=cancel&app=post&workflow=parcel&id=parcel-0"):
-        assert re.search("only a worker can cancel.* first pause", html.unescape(http.get(link).text))
+    act(http, "/runs?workflow=parcel&id=parcel-0", "Cancel run")
+    assert "Canceled 5 of 5 runs" in words(http.post(form_of(http.get(f"{CANCEL_ALL}&workflow=letter"))))
+    assert listed(http, "status=open&workflow=letter") == []
 
 
 @pytest.mark.slow

@@ -118,7 +118,7 @@ def test_bulk_resume_changes_only_the_runs_that_were_confirmed(url, mill):
 
 
 def test_bulk_resume_does_not_call_a_lost_answer_a_refusal(url, mill, monkeypatch):
-    async def time_out(control, workflow, id, from_step):
+    async def time_out(control, workflow, id, **options):
         raise RequestTimeout("no answer in time")
 
     mill.start("a", "bug")

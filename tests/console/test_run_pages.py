@@ -8,7 +8,7 @@ import pytest
 
 from app.admin.test_run_commands import ends_as, staged, start
 from app.support.apps import admin_workflow_app
-from app.tasks.test_ids import Office, gate
+from app.tasks.test_ids import Office
 from cli.running import until
 from console.test_browser import page
 from console.test_pages import MARKUP, act, confirm, target, visit, words
@@ -17,7 +17,7 @@ from quorate.app.workflows.operations.control import AttemptReport, StepReport
 from quorate.console import runs
 from quorate.console.timeline import lay_out
 
-__all__ = ["gate", "page", "staged", "start"]
+__all__ = ["page", "staged", "start"]
 
 
 def at(seconds):
@@ -120,14 +120,11 @@ def test_timeline_is_live_and_keeps_a_step_unfolded(url, start, page):
         assert page.locator("#step-1 dl").is_visible()
 
 
-def test_page_of_a_task_waits_for_its_row(url, gate):
+def test_page_of_a_task_exists_once_it_is_enqueued(url):
     office = Office()
     with SyncRunning(lambda: office.app.run(url, stop_seconds=0.1)):
         office.job.enqueue()
         with visit(url) as http:
             for query in {}, {"workflow": "job"}:
-                gate.is_open = False
                 query["id"] = office.handle_for("status").enqueue()
-                text = words(http.get("/runs", params=query))
-                assert "open for" in text or "may be enqueued" in text, "a slow machine may exceed the timeout"
-                until(lambda query=query: "open for" in words(http.get("/runs", params=query)))
+                assert "open for" in words(http.get("/runs", params=query))

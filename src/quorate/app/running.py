@@ -271,7 +271,7 @@ class Running:
         runs.start()
         listener.start_background_work()
         start_checks(setup, components, self.monitor, self.membership)
-        watch_history(setup, self.monitor)
+        watch_history(setup, components, runs, self.monitor)
         await runs.store_offers(worker)
         components.start_expiry()
 

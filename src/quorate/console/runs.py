@@ -112,6 +112,7 @@ class RunPages:
         )
         return lists | counts | {
             "filter": filter, "refusal": refusal, "stages": STAGES, "is_mixed": len(selected) > 1,
+            "has_tasks": bool(tasks),
             "tabs": TASK_TABS if tasks else STATUSES, "title": _title_of(filter, workflows, programs),
         }  # fmt: skip
 

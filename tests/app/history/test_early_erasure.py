@@ -11,7 +11,7 @@ import quorate.app as q
 from app.support.apps.health_app import health_with, speed_up_monitor
 from app.support.apps.history_app import Mill
 from app.support.event_loop import in_event_loop
-from app.support.fault_rig import PATIENCE, row_keys, until
+from app.support.fault_rig import PATIENCE, until
 from node.secret_files import quorate_secret
 from quorate.app.history import early, oldest
 from quorate.app.stores.reserve import read_usage
@@ -112,15 +112,14 @@ async def test_oldest_runs_go_first_whatever_their_task_and_former_retention(mon
                 for id in part:
                     await mill.end(id, "x" * 20_000, mill.grind if int(id) % 3 else mill.sift)
         mill = Mill(min_retention=0)
-        async with mill.app.run(client, ttl=PATIENCE) as worker:
+        async with mill.app.run(client, ttl=PATIENCE):
             await end_order(mill, "slow")
             await client.set_limits(store_bytes=int((await client.status())["store"]["bytes"] * 0.8))
             await until(lambda: has_room(client))
 
             async def has_only_the_newest():
                 kept = await mill.ids()
-                reminders = await row_keys(worker.client, worker.store, "reminders")
-                return 15 < len(kept) == len(reminders) < 30 and kept == [*ids, "slow"][-len(kept) :]
+                return 15 < len(kept) < 30 and kept == [*ids, "slow"][-len(kept) :]
 
             await until(has_only_the_newest)
 
@@ -180,14 +179,15 @@ async def test_store_takes_twenty_times_as_many_tasks_as_it_can_hold(limit, tmp_
         await stack.enter_async_context(mill.app.run(client, ttl=PATIENCE))
         await mill.ids()  # waits for the rows that the app itself needs
         used = (await read_usage(client))[Limit[limit.upper()]].used
-        await operator.set_limits(**{limit: used + capacity * (3 if limit == "keys" else len(text) + 600)})
+        await operator.set_limits(**{limit: used + capacity * (4 if limit == "keys" else len(text) + 600)})
         text = "corn" if limit == "keys" else text
         for part in range(10):
-            await mill.end(f"failed {part}", "stone")
+            await mill.grind.at(f"failed {part}").aenqueue("stone")
             await mill.Note.at(part, timeout=PATIENCE).write()
             for _ in range(2 * capacity // wave):
                 await until(lambda: has_room(client))
-                await asyncio.gather(*(mill.grind.at(timeout=PATIENCE).execute(text) for _ in range(wave)))
+                await mill.grind.aenqueue_many([(text,)] * wave)
+                await until(lambda: mill.ids(mill.grind, status="running"), [])
             await until(lambda: has_room(client))
             await mill.sift.aenqueue_many([(text,)] * 2)
             await until(lambda: mill.ids(mill.sift, status="running"), [])

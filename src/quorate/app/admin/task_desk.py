@@ -7,7 +7,7 @@ some worker declares is not made here: it is a call to that worker, so that midd
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Final, final
 
 from msgspec.structs import replace
@@ -24,6 +24,7 @@ from quorate.app.admin.task_requests import (
     TaskPage,
 )
 from quorate.app.history.eraser import RESUMED, ROUNDING_SECONDS, ROW_REMAINS, UNDELIVERED
+from quorate.app.history.requests import FindNeeded
 from quorate.app.placement.table import Table
 from quorate.app.tasks import remnants, transitions
 from quorate.app.tasks.editor import RowEditor
@@ -40,8 +41,6 @@ PAGE_BYTES: Final = 512 << 10
 
 _STATUS_OF: Final = {"delayed": "queued", "waiting": "running", "executing": "running", "retrying": "running"}
 _NEEDS_WORKER: Final = "only a worker can tell whether an outbox would start it again: start one"
-
-type FindNeeded = Callable[[Sequence[TaskRow]], Awaitable[set[RowKey]]]
 
 
 @final

@@ -8,6 +8,6 @@
     eraser.py      serves that request;  reminders.py: finds the reminder that would have erased a run later
     figures.py     how far history goes back, and how much room it takes
 
-``workflows/journal/retention.py`` erases runs on time, and builds the commit of each erasure. The runs of tasks
-are erased by ``tasks/erasure.py``.
+``workflows/journal/retention.py`` erases runs on time, and builds the commit of each erasure. For tasks,
+``tasks/erasure.py`` does that.
 """

@@ -1,7 +1,10 @@
 """Implements ``min_retention``: while the nodes are nearly full, the oldest completed and canceled runs are erased.
 
-A single worker selects the runs, so that the oldest go first across all slots and workflows. A run's owner checks again
+A single worker selects the runs, so that the oldest go first across all slots and tasks. A run's owner checks again
 whether the run may be erased, so it does no harm if two workers briefly select at the same time.
+
+``tasks/erasure.py`` erases the tasks that were marked for it at their end. Tasks are selected here too, because setting
+``min_retention`` has to make room in a store that is full already.
 """
 
 from __future__ import annotations
@@ -10,20 +13,24 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, final
 
 from quorate.aio import Client
 from quorate.app.calling.caller import Caller
 from quorate.app.calling.worker_requests import ask_worker
 from quorate.app.common.repeats import Repeats
+from quorate.app.core.records.tasks import TASK
 from quorate.app.history.figures import RUN_KEYS
-from quorate.app.history.oldest import OldestRuns
-from quorate.app.history.requests import EraseRuns, split_by_slot
+from quorate.app.history.oldest import ERASABLE_STATUSES, EndedRun, OldestRuns
+from quorate.app.history.requests import EraseRuns, FindNeeded, split_by_slot
 from quorate.app.model.clock import Clock
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.store import IndexStore
 from quorate.app.stores.reserve import StoreUsage, client_name, read_usage
+from quorate.app.tasks import remnants
+from quorate.app.tasks.editor import RowEditor
+from quorate.app.tasks.stores.interface import Change
 from quorate.errors import Moved, QuorateError
 from quorate.store.views import Limit
 
@@ -57,7 +64,7 @@ class EarlyErasure:
 
     def __init__(
         self, watcher: TableWatcher, caller: Caller, worker_name: Callable[[], str], clock: Clock, client: Client,
-        store: IndexStore, min_retentions: Mapping[str, float],
+        store: IndexStore, min_retentions: Mapping[str, float], editor: RowEditor | None, find_needed: FindNeeded,
     ) -> None:  # fmt: skip
         self._watcher, self._table = watcher, watcher.table
         self._caller, self._worker_name = caller, worker_name
@@ -65,6 +72,7 @@ class EarlyErasure:
         self._client = client
         self._store = store
         self._min_retentions = min_retentions
+        self._editor, self._find_needed = editor, find_needed
         self._workflows: list[str] = []
         """The workflows whose runs this worker selects for erasure."""
         self._worker_changes = -1
@@ -110,15 +118,20 @@ class EarlyErasure:
                 workflows = [
                     name for name in workflows if name not in offers or offers[name].erases_early_for != client
                 ]
-        workflows = [name for name in workflows if table.candidates(name)]  # only an owner can erase a run
+        workflows = [name for name in workflows if self._is_task(name) or table.candidates(name)]  # it needs an owner
         if workflows != self._workflows:
             self._workflows, self._scan = workflows, None
+
+    def _is_task(self, name: str) -> bool:
+        return self._table.declarations.get(name) == TASK
 
     async def _erase_batch(self, usage: Mapping[Limit, StoreUsage]) -> float:
         began, now = time.monotonic(), self._clock.now()
         is_new_scan = self._scan is None
         if self._scan is None:
-            self._scan = OldestRuns(self._store, {name: now - self._min_retentions[name] for name in self._workflows})
+            cutoffs = {name: now - self._min_retentions[name] for name in self._workflows}
+            tasks = set(filter(self._is_task, cutoffs))
+            self._scan = OldestRuns(self._store, cutoffs, self._editor and self._editor.store, tasks)
             self._scan_expires_at = began + SCAN_SECONDS
         self._batch_runs = min(_estimate_excess(usage), BATCH_GROWTH * self._batch_runs, BATCH_RUNS_MAX)
         runs = await self._scan.take(self._batch_runs)
@@ -126,8 +139,9 @@ class EarlyErasure:
         if runs and not self._has_announced:
             self._has_announced = True
             _log.info("the cluster's store is above 80% of a limit, so ended runs are erased after their min_retention")
-        requests = split_by_slot(self._table, runs, is_early=True)
+        requests = split_by_slot(self._table, (run for run in runs if not self._is_task(run.workflow)), is_early=True)
         erased = sum(await asyncio.gather(*map(self._send, requests)))
+        erased += await self._erase_tasks([run for run in runs if self._is_task(run.workflow)])
         if len(runs) < self._batch_runs:
             self._scan = None
             return (
@@ -136,6 +150,23 @@ class EarlyErasure:
                 else 0.0
             )
         return 0.0 if erased else PAUSE_SECONDS_MIN
+
+    async def _erase_tasks(self, runs: Sequence[EndedRun]) -> int:
+        """Erase those of some tasks that have not changed and that nothing needs, and return their number."""
+        if self._editor is None or not runs:
+            return 0
+        rows = await self._editor.store.get([(run.workflow, run.key.decode()) for run in runs])
+        unchanged = [
+            stored
+            for run, stored in zip(runs, rows, strict=True)
+            if stored and stored.row.ended == run.ended and stored.row.state in ERASABLE_STATUSES
+            if not stored.row.is_erased and stored.row.cancel != "parent"  # its parent's resume() may continue it
+        ]
+        needed, now = await self._find_needed([stored.row for stored in unchanged]), self._clock.now()
+        changes = [
+            Change(stored, remnants.erase(stored.row, now)) for stored in unchanged if stored.row.key not in needed
+        ]
+        return sum(await self._editor.apply(changes)) if changes else 0
 
     async def _send(self, request: EraseRuns) -> int:
         """Send a request to the owner of its slot, and return the number of erased runs."""

@@ -1,6 +1,6 @@
-"""Reads the ended runs of several workflows in the order of their ends.
+"""Reads the ended runs of several workflows and tasks in the order of their ends.
 
-The index ``by_status`` is sorted by start time. No run ends before it starts, so a run can be returned once every index
+The indexes are sorted by start time. No run ends before it starts, so a run can be returned once every index
 has been read up to that run's end time. The erasure reminders cannot provide this order, because their due times depend
 on ``retention``, which may have changed.
 """
@@ -9,19 +9,20 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Mapping
-from typing import Final, NamedTuple, final
+from collections.abc import Collection, Mapping
+from typing import Final, Literal, NamedTuple, final
 
 import msgspec
 
 from quorate.app.core.records.head import decode_head
 from quorate.app.model.search import index_prefix
 from quorate.app.state.store import IndexRange, IndexStore, Match
+from quorate.app.tasks.stores.interface import TaskStore
 from quorate.app.values.terms import encode_part
 
 __all__ = ["ERASABLE_STATUSES", "EndedRun", "OldestRuns", "decode_times", "runs_with_status"]
 
-ERASABLE_STATUSES: Final = ("completed", "canceled")
+ERASABLE_STATUSES: Final[tuple[Literal["completed", "canceled"], ...]] = ("completed", "canceled")
 """The statuses to which ``min_retention`` applies."""
 FIRST_PAGE_RUNS: Final = 8
 PAGE_RUNS: Final = 256
@@ -53,6 +54,8 @@ class _Cursor(NamedTuple):
     start: bytes
     end: bytes
     page_runs: int = FIRST_PAGE_RUNS
+    status: Literal["completed", "canceled"] | None = None
+    """Set for a task. ``start`` is then the id of the last run that was read, and ``started`` is its time."""
 
 
 _decode: Final = msgspec.msgpack.Decoder(RunTimes).decode
@@ -78,19 +81,26 @@ def decode_times(match: Match) -> RunTimes | None:
 class OldestRuns:
     """One pass over completed and canceled runs. ``cutoffs`` has the latest end time to include, by workflow.
 
+    ``tasks`` are the names among them whose runs are in ``rows``.
     If an index is still being built, this pass misses some runs, and a later pass finds them.
     """
 
-    def __init__(self, store: IndexStore, cutoffs: Mapping[str, float]) -> None:
-        self._store = store
+    def __init__(
+        self, store: IndexStore, cutoffs: Mapping[str, float], rows: TaskStore | None, tasks: Collection[str]
+    ) -> None:  # fmt: skip
+        self._store, self._rows = store, rows
         self._cutoffs = cutoffs
-        ranges = [
-            runs_with_status(name, status, cutoff) for name, cutoff in cutoffs.items() for status in ERASABLE_STATUSES
-        ]
-        self._cursors = sorted(_Cursor(-math.inf, rows.component, rows.start, rows.end) for rows in ranges)
+        self._cursors = sorted(
+            _Cursor(-math.inf, name, b"", status.encode(), FIRST_PAGE_RUNS, status)
+            if name in tasks
+            else _Cursor(-math.inf, name, index.start, index.end, FIRST_PAGE_RUNS)
+            for name, cutoff in cutoffs.items()
+            for status in ERASABLE_STATUSES
+            for index in [runs_with_status(name, status, cutoff)]
+        )
         self._runs: list[EndedRun] = []
         """The runs that were read but not returned yet. This list and ``_cursors`` are heaps."""
-        self._runs_max = BUFFERED_RUNS_MAX + PAGE_RUNS * len(ranges)
+        self._runs_max = BUFFERED_RUNS_MAX + PAGE_RUNS * len(self._cursors)
 
     async def take(self, count: int) -> list[EndedRun]:
         """Return up to ``count`` more runs, oldest first. A shorter list, or an error of the store, ends the pass."""
@@ -100,11 +110,12 @@ class OldestRuns:
             if runs and (not cursors or runs[0].ended <= cursors[0].started or len(runs) >= self._runs_max):
                 oldest.append(heapq.heappop(runs))
             else:
-                await self._read_page(heapq.heappop(cursors))
+                cursor = heapq.heappop(cursors)
+                await (self._read_page if cursor.status is None else self._read_rows)(cursor)
         return oldest
 
     async def _read_page(self, cursor: _Cursor) -> None:
-        started, workflow, start, end, page_runs = cursor
+        started, workflow, start, end, page_runs, _ = cursor
         matches, _ = await self._store.search(IndexRange(workflow, "by_status", start, end), page_runs, False)
         for match in matches:
             if (times := decode_times(match)) is not None:
@@ -114,3 +125,18 @@ class OldestRuns:
         if len(matches) == page_runs:
             start = matches[-1].name + matches[-1].key + b"\0"
             heapq.heappush(self._cursors, _Cursor(started, workflow, start, end, min(2 * page_runs, PAGE_RUNS)))
+
+    async def _read_rows(self, cursor: _Cursor) -> None:
+        assert self._rows is not None, "a worker with tasks has their store"
+        assert cursor.status is not None, "the cursor is that of a task"
+        task, cutoff = cursor.workflow, self._cutoffs[cursor.workflow]
+        after = (cursor.started, cursor.start.decode()) if cursor.start else None
+        page = await self._rows.list_rows(task, cursor.status, after=after, reverse=False, limit=cursor.page_runs)
+        for row, _ in page:
+            if row.ended is not None and row.ended <= cutoff and not row.is_erased:
+                heapq.heappush(self._runs, EndedRun(row.ended, task, row.id.encode()))
+        if len(page) == cursor.page_runs and (last := page[-1].row).enqueued <= cutoff:
+            page_runs = min(2 * cursor.page_runs, PAGE_RUNS)
+            heapq.heappush(
+                self._cursors, cursor._replace(started=last.enqueued, start=last.id.encode(), page_runs=page_runs)
+            )

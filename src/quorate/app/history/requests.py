@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 import msgspec
 
@@ -10,8 +10,12 @@ from quorate.app.core._core import slot_of
 from quorate.app.history.oldest import EndedRun
 from quorate.app.placement.table import Table
 from quorate.app.state.store import Address
+from quorate.app.tasks.row import RowKey, TaskRow
 
-__all__ = ["EraseRuns", "split_by_slot"]
+__all__ = ["EraseRuns", "FindNeeded", "split_by_slot"]
+
+type FindNeeded = Callable[[Sequence[TaskRow]], Awaitable[set[RowKey]]]
+"""Returns the ended tasks that must stay; see ``tasks/erasure.py``."""
 
 
 class EraseRuns(msgspec.Struct, tag=True):

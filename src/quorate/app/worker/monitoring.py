@@ -18,6 +18,7 @@ from quorate.app.health.metrics import MetricsFile
 from quorate.app.health.monitor import HealthMonitor
 from quorate.app.history.early import EarlyErasure
 from quorate.app.history.figures import add_history_sizes, add_history_starts, add_task_history
+from quorate.app.history.requests import FindNeeded
 from quorate.app.indexes.writer import IndexWriter
 from quorate.app.limits.client import LimitClients
 from quorate.app.placement.membership import Membership
@@ -91,8 +92,11 @@ def _open_desk(
     table = setup.watcher.table
     monitor.extra_counters.append(functools.partial(add_task_runs, table, editor.store, now))
     monitor.extra_counters.append(lambda backlog: add_task_history(table, editor.store, monitor.growth, backlog))
-    find_needed = functools.partial(find_needed_rows, storage=components.host.storage, sources=components.row_sources)
-    return TaskDesk(setup.client, table, editor, now, find_needed)
+    return TaskDesk(setup.client, table, editor, now, _find_needed(components))
+
+
+def _find_needed(components: WorkerComponents) -> FindNeeded:
+    return functools.partial(find_needed_rows, storage=components.host.storage, sources=components.row_sources)
 
 
 def publish_problems(components: WorkerComponents, membership: Membership) -> None:
@@ -127,7 +131,7 @@ def start_checks(
         setup.cancel_at_stop(task)
 
 
-def watch_history(setup: WorkerSetup, monitor: HealthMonitor) -> None:
+def watch_history(setup: WorkerSetup, components: WorkerComponents, runs: WorkerRuns, monitor: HealthMonitor) -> None:
     """Report on ended runs and on the room in the cluster's store, and erase runs early if that is allowed."""
     store, table, tasks = monitor.host.storage.store, setup.watcher.table, monitor.host.environment.tasks
     if isinstance(store, IndexStore):
@@ -138,8 +142,17 @@ def watch_history(setup: WorkerSetup, monitor: HealthMonitor) -> None:
     monitor.growth = growth.StoreGrowth(setup.client, store, erases_early=bool(min_retentions))
     monitor.extra_counters.append(functools.partial(add_history_sizes, table, store, monitor.growth))
     setup.cancel_at_stop(tasks.repeat(monitor.growth.sample, after=growth.SAMPLE_SECONDS))
-    task_names = {one.name for one in setup.programs if one.queued}
-    if min_retentions := {name: seconds for name, seconds in min_retentions.items() if name not in task_names}:
+    if min_retentions:
         clock = monitor.host.environment.runtime.clock
-        erasure = EarlyErasure(setup.watcher, setup.caller, setup.get_name, clock, setup.client, store, min_retentions)
+        erasure = EarlyErasure(
+            setup.watcher,
+            setup.caller,
+            setup.get_name,
+            clock,
+            setup.client,
+            store,
+            min_retentions,
+            runs.tasks and runs.tasks.editor,
+            _find_needed(components),
+        )
         setup.cancel_at_stop(tasks.repeat(erasure.update))
