@@ -12,7 +12,7 @@ import quorate.aio
 import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, Gate, new_node, until
-from app.support.large_apps import declare_tasks, is_settled, large_app
+from app.support.large_apps import declare_workflows, is_settled, large_app
 from quorate.app.placement import membership
 from quorate.app.placement.table import COMPONENTS, WORKERS
 from quorate.app.stores.cluster import ClusterStore
@@ -20,7 +20,7 @@ from quorate.cli import main as cli
 from quorate.errors import ConfigError, NoQuorum, Rejected
 
 pytestmark = pytest.mark.own_store
-TASKS = 130
+WORKFLOWS = 130
 
 
 async def command(url, *arguments):
@@ -57,33 +57,33 @@ async def half_registered(app, client, monkeypatch):
 @in_event_loop
 async def test_workers_that_start_together_serve_all_tasks_and_log_nothing(url, caplog):
     caplog.set_level(logging.INFO, "quorate.app")
-    app, tasks = large_app(TASKS)
+    app, flows = large_app(WORKFLOWS)
     async with contextlib.AsyncExitStack() as stack:
         starts = (stack.enter_async_context(app.run(url, name=name, ttl=30)) for name in "ab")
         first, _ = await asyncio.gather(*starts)
         await until(lambda: is_settled(first.watcher.table, 2))
-        assert [await tasks[number].execute(1) for number in (0, TASKS - 1)] == [1, TASKS]
+        assert [await flows[number].execute(1) for number in (0, WORKFLOWS - 1)] == [1, WORKFLOWS]
         assert [line for line in logged(caplog) if "over directly" not in line] == []
 
 
 @in_event_loop
 async def test_next_worker_completes_a_registration_that_was_cut_short(monkeypatch):
     monkeypatch.setattr(membership, "DECLARATIONS_MAX", 3)
-    app, tasks = large_app(8)
+    app, flows = large_app(8)
     async with quorate.aio.local() as client:
         async with half_registered(app, client, monkeypatch) as (_, starting):
             starting.cancel()
             await asyncio.wait([starting])
         async with app.run(client, ttl=PATIENCE):
-            assert [await task.execute(0) for task in tasks.values()] == list(tasks)
+            assert [await flow.execute(0) for flow in flows.values()] == list(flows)
 
 
 @pytest.mark.parametrize("slots", [2, 3])
 @in_event_loop
-async def test_registration_meets_a_worker_that_declares_some_of_the_same_tasks(slots, monkeypatch):
+async def test_registration_meets_a_worker_that_declares_some_of_the_same_flows(slots, monkeypatch):
     monkeypatch.setattr(membership, "DECLARATIONS_MAX", 3)
-    (app, tasks), other = large_app(8), q.App("large")
-    declare_tasks(other, [4, 20], slots=slots)
+    (app, flows), other = large_app(8), q.App("large")
+    declare_workflows(other, [4, 20], slots=slots)
     async with (
         quorate.aio.local() as client,
         half_registered(app, client, monkeypatch) as (gate, starting),
@@ -91,11 +91,11 @@ async def test_registration_meets_a_worker_that_declares_some_of_the_same_tasks(
     ):
         gate.open()
         if slots == 3:
-            with pytest.raises(ConfigError, match="task_4 is sharded with 2 slots here"):
+            with pytest.raises(ConfigError, match="flow_4 is sharded with 2 slots here"):
                 await starting
         else:
             await starting
-            assert [await task.execute(0) for task in tasks.values()] == list(tasks)
+            assert [await flow.execute(0) for flow in flows.values()] == list(flows)
 
 
 @in_event_loop
@@ -126,37 +126,36 @@ async def test_outage_of_the_store_logs_one_line_for_all_components(monkeypatch,
         await until(lambda: is_settled(worker.watcher.table, 1))
     assert sorted(line.partition(" of ")[0] for line in logged(caplog)) == [
         "cannot read the reminders and messages",
-        "cannot read the waiting tasks",
         "the indexes",
     ]
 
 
 @in_event_loop
 async def test_large_app_is_exported_imported_and_removed(url, tmp_path, caplog):
-    app, tasks = large_app(TASKS, slots=1)
+    app, flows = large_app(WORKFLOWS, slots=1)
     async with app.run(url, ttl=30) as worker:
         table = worker.watcher.table
         await until(lambda: is_settled(table, 1))
-        assert await tasks[TASKS - 1].at("kept").execute(1) == TASKS
+        assert await flows[WORKFLOWS - 1].at("kept").execute(1) == WORKFLOWS
     status = await command(url, "status", "large")
     assert status.output.count("without an owner") == 10
-    assert f"and {TASKS - 10} more of this kind" in status.output
+    assert f"and {WORKFLOWS - 10} more of this kind" in status.output
     file = str(tmp_path / "large.export")
     for arguments in (["export", "large", file], ["remove", "large", "--yes"], ["import", "large", file]):
         result = await command(url, *arguments)
         assert result.exit_code == 0, result.output
     smaller = q.App("large")
-    [last] = declare_tasks(smaller, [TASKS - 1], slots=1).values()
+    [last] = declare_workflows(smaller, [WORKFLOWS - 1], slots=1).values()
     async with smaller.run(url, ttl=30):
-        assert await last.at("kept").result() == TASKS
-        await until(lambda: f"no worker declares {TASKS - 4} more" in caplog.text)
+        assert await last.at("kept").result() == WORKFLOWS
+        await until(lambda: f"no worker declares {WORKFLOWS - 4} more" in caplog.text)
     assert sum("no worker declares" in line for line in logged(caplog)) == 4
 
 
 @in_event_loop
 async def test_workflow_without_a_worker_for_its_label_hides_no_other_runs():
-    app, tasks = large_app(2)
-    for name in "task_7", "task_8":  # workflows, because any worker can own the slots of a task
+    app, flows = large_app(2)
+    for name in "flow_7", "flow_8":
 
         @app.workflow(name=name, slots=2, where=["gpu"])
         class OnGpu(q.Workflow[None, None]):
@@ -171,16 +170,16 @@ async def test_workflow_without_a_worker_for_its_label_hides_no_other_runs():
 
     with new_node() as url:
         async with app.run(url, ttl=PATIENCE) as worker:
-            await tasks[1].execute(1)
-            uncounted = [{"workflow": name, "reason": advice} for name in ("task_7", "task_8")]
-            await until(completed, ({"task_0": 0, "task_1": 1}, uncounted))
+            await flows[1].execute(1)
+            uncounted = [{"workflow": name, "reason": advice} for name in ("flow_7", "flow_8")]
+            await until(completed, ({"flow_0": 0, "flow_1": 1}, uncounted))
             listed = await command(url, "runs", "list", "large")
-            assert (listed.exit_code, listed.stderr) == (0, f"the runs of task_7, task_8 are not counted: {advice}\n")
-            refused = await command(url, "runs", "list", "large", "task_7")
+            assert (listed.exit_code, listed.stderr) == (0, f"the runs of flow_7, flow_8 are not counted: {advice}\n")
+            refused = await command(url, "runs", "list", "large", "flow_7")
             assert refused.exit_code != 0
             assert advice in refused.output
             assert "index" not in refused.output
-            assert f"task_7 has 2 slots without an owner: {advice}" in (await command(url, "status", "--json")).stdout
+            assert f"flow_7 has 2 slots without an owner: {advice}" in (await command(url, "status", "--json")).stdout
             async with app.run(url, labels=["gpu"], ttl=PATIENCE):
                 await until(lambda: is_settled(worker.watcher.table, 2))
-            assert await completed() == ({"task_0": 0, "task_1": 1, "task_7": 0, "task_8": 0}, None)
+            assert await completed() == ({"flow_0": 0, "flow_1": 1, "flow_7": 0, "flow_8": 0}, None)

@@ -1,4 +1,4 @@
-"""Transactions of many keys take shortcuts for their reads, and an app of many tasks fits each service."""
+"""Transactions of many keys take shortcuts for their reads, and an app of many workflows fits each service."""
 
 import asyncio
 import contextlib
@@ -51,10 +51,10 @@ def test_keys_are_deleted_only_if_all_are_unchanged(client, change):
 
 @in_event_loop
 async def test_app_with_more_tasks_than_fit_into_a_transaction_starts_and_serves(plain_url):
-    app, tasks = large_app(130, slots=1)
+    app, flows = large_app(130, slots=1)
     async with contextlib.AsyncExitStack() as stack:
         client = await stack.enter_async_context(quorate.aio.connect(plain_url, timeout=PATIENCE))
         starts = (stack.enter_async_context(app.run(client, name=name, ttl=30)) for name in "ab")
         first, _ = await asyncio.gather(*starts)
         await until(lambda: is_settled(first.watcher.table, 2))
-        assert [await tasks[number].execute(1) for number in (0, 129)] == [1, 130]
+        assert [await flows[number].execute(1) for number in (0, 129)] == [1, 130]

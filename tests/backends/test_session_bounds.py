@@ -12,7 +12,7 @@ import quorate.aio
 import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import until
-from app.support.large_apps import declare_tasks, is_settled, large_app
+from app.support.large_apps import declare_workflows, is_settled, large_app
 from backends.servers import ETCD
 from backends.setups import PATIENCE, cluster_of, kazoo_of
 from quorate import op
@@ -182,8 +182,8 @@ def test_zookeeper_serves_and_restarts_after_the_end_of_the_largest_session(name
 @in_event_loop
 async def test_app_that_is_too_large_is_refused_before_it_declares_anything(shared_cluster):
     url, app = new_url(shared_cluster(ZOOKEEPER)), q.App("large")
-    declare_tasks(app, range(10**21, 10**21 + 20), slots=4096)
-    with pytest.raises(ConfigError, match=r"too many slots.*slots=8.*jute_maxbuffer="):
+    declare_workflows(app, range(10**21, 10**21 + 20), slots=4096)
+    with pytest.raises(ConfigError, match=r"too many slots.*fewer slots.*jute_maxbuffer="):
         await app.run(url).__aenter__()
     async with app.connect(url) as caller:
         assert await caller.client.count(prefix="live/") == 0
@@ -212,14 +212,14 @@ def owning_sessions(worker):
 
 @in_event_loop
 async def test_claims_are_spread_over_sessions_that_stay_within_the_bound(shared_cluster, spread_url):
-    app, tasks = large_app(4, slots=64)
+    app, flows = large_app(4, slots=64)
     async with app.run(spread_url, ttl=30) as first:
         await until(lambda: is_settled(first.watcher.table, 1))
         assert len(owning_sessions(first)) == 2
         async with app.run(spread_url, ttl=30):
             await until(lambda: is_settled(first.watcher.table, 2))
         await until(lambda: is_settled(first.watcher.table, 1))  # in the room that the other worker had freed
-        assert await tasks[3].execute(1) == 4
+        assert await flows[3].execute(1) == 4
         assert max(closing_sizes(shared_cluster(ZOOKEEPER), urlsplit(spread_url).path)) < SPREAD_BYTES
     assert not closing_sizes(shared_cluster(ZOOKEEPER), f"{urlsplit(spread_url).path}/.quorate/app")
 
@@ -227,14 +227,14 @@ async def test_claims_are_spread_over_sessions_that_stay_within_the_bound(shared
 @pytest.mark.parametrize("lost", [0, 1], ids=["main", "companion"])
 @in_event_loop
 async def test_loss_of_any_session_of_a_worker_ends_all(spread_url, lost):
-    app, tasks = large_app(4, slots=64)
+    app, flows = large_app(4, slots=64)
     async with app.run(spread_url, ttl=30) as worker:
         await until(lambda: is_settled(worker.watcher.table, 1))
         connections, former = connections_of(worker), owning_sessions(worker)
         await asyncio.to_thread(connections[lost].client.stop)
         await until(lambda: is_settled(worker.watcher.table, 1) and former.isdisjoint(owning_sessions(worker)))
         assert all(connection.is_over for connection in connections)
-        assert await tasks[3].execute(1) == 4
+        assert await flows[3].execute(1) == 4
 
 
 @in_event_loop
@@ -263,19 +263,19 @@ async def test_claims_of_a_companion_are_recognized_after_a_timeout(spread_url, 
 @in_event_loop
 async def test_app_is_not_stopped_while_a_claim_outlasts_its_worker(shared_cluster):
     async with quorate.aio.connect(new_url(shared_cluster(ZOOKEEPER))) as client:
-        await client.put(".quorate/app/large/live/claims/task_0/0", b"w1")
+        await client.put(".quorate/app/large/live/claims/flow_0/0", b"w1")
         with pytest.raises(Rejected, match=r"stop its workers first \(w1\)"):
             await StoppedApp.read(client, "large")
 
 
-@pytest.mark.parametrize(("component", "job"), [("task_1", None), (None, "report")])
+@pytest.mark.parametrize(("component", "job"), [("flow_1", None), (None, "report")])
 @in_event_loop
 async def test_nothing_is_removed_while_its_claim_outlasts_the_worker(shared_cluster, component, job):
     url = new_url(shared_cluster(ZOOKEEPER))
     async with large_app(2)[0].run(url, ttl=30):
         pass
     async with quorate.aio.connect(url) as client, open_admin(client, "large") as admin:
-        await admin.client.put("live/claims/task_10/0", b"w0")  # that of another component is no obstacle
+        await admin.client.put("live/claims/flow_10/0", b"w0")  # that of another component is no obstacle
         async with open_removal(admin, "", component, job) as removal:
             await admin.client.put(f"live/claims/{component or 'jobs'}/0", b"w1")
             with pytest.raises(Rejected, match="the worker w1 still owns slots"):
@@ -310,7 +310,7 @@ async def test_hand_over_survives_the_lost_answers_of_companions(spread_url, mon
 async def test_large_app_that_ran_before_needs_enough_workers(shared_cluster, service, option, caplog, monkeypatch):
     monkeypatch.setattr("quorate.app.placement.capacity.COMPANIONS_MAX", 1)
     unbounded = new_url(shared_cluster(service))
-    url, (app, tasks) = f"{unbounded}&{option}", large_app(2, slots=700)
+    url, (app, flows) = f"{unbounded}&{option}", large_app(2, slots=700)
     async with app.run(unbounded, ttl=30):
         pass
     with pytest.raises(ConfigError, match=r"too many slots.*start several workers"):
@@ -320,7 +320,7 @@ async def test_large_app_that_ran_before_needs_enough_workers(shared_cluster, se
             *(stack.enter_async_context(app.run(url, ttl=30)) for stack in (staying, leaving))
         )
         await until(lambda: is_settled(last.watcher.table, 2))
-        assert await tasks[1].execute(1) == 2
+        assert await flows[1].execute(1) == 2
         assert "no owner if too few workers remain" in caplog.text
         await leaving.aclose()
         await until(lambda: "cannot take more, because the session is full" in caplog.text)

@@ -17,7 +17,7 @@ from quorate.testing import run_app
 
 ON_POSTGRES = [name for name in DIRECT if name.endswith("postgres")]
 ON_SQLITE = [name for name in DIRECT if name.endswith("sqlite")]
-ONCE = {"retry": q.Retry(attempts=1), "slots": 1}
+ONCE = {"retry": q.Retry(attempts=1)}
 RAISE = "DO $$ BEGIN RAISE {}; END $$"
 REFUSE_COMMITS_OF_ZERO = [
     "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE serialization_failure; END'",

@@ -91,7 +91,7 @@ async def test_rollback_and_commit_of_sqlalchemy_write_nothing_outside_of_the_st
             raise OSError("after the commit")
 
     async with open_ledger(name, request) as team:
-        options = {"transaction": app.database("shop"), "retry": q.Retry(attempts=3, pause=0), "slots": 1}
+        options = {"transaction": app.database("shop"), "retry": q.Retry(attempts=3, pause=0)}
         task = app.task(in_driver_style(team, book), **options)
         async with run_app(app, provide={"shop": team.pool}) as rig:
             runs = [await task.start(cents) for cents in (1, 2, 3, 4)]
@@ -118,7 +118,7 @@ async def test_code_that_escapes_its_transaction_is_stuck_and_not_repeated(name,
             raise OSError("after the commit")
 
     async with open_ledger(name, request) as team:
-        app, book = declare(team, script, slots=1)
+        app, book = declare(team, script)
         async with run_app(app, provide={"shop": team.pool}) as rig:
             for cents in 1, 2:
                 run = await book.start(cents)
@@ -277,7 +277,7 @@ async def test_relay_and_steps_replace_connections_that_are_dropped_silently(dri
         yield BOOK, cents
 
     async with behind_firewall(driver, request) as (team, firewall, distant):
-        app, book = declare(distant, script, timeout=2, retry=q.Retry(attempts=100, pause=0), slots=1)
+        app, book = declare(distant, script, timeout=2, retry=q.Retry(attempts=100, pause=0))
         async with quorate.aio.local() as client, app.run(client, provide={"shop": distant.pool}, ttl=PATIENCE):
             assert await book.at(timeout=PATIENCE).execute(1) == 1
             caplog.clear()
