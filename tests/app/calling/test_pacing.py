@@ -13,7 +13,7 @@ from app.support.fault_rig import PATIENCE, until
 from quorate import Overloaded, RequestTimeout, Unreachable
 from quorate.app.calling import pacing
 from quorate.app.calling.caller import Caller
-from quorate.app.runtime.host import Host
+from quorate.app.tasks.service.server import TaskService
 from quorate.testing import run_app
 
 WINDOW, BURST = 4, 30
@@ -152,15 +152,15 @@ async def test_canceled_requests_are_not_sent_and_free_their_places(shop, order)
 
 @in_event_loop
 async def test_refused_start_is_sent_again_only_in_a_burst(shop, monkeypatch):
-    refused, activate = set(), Host._activate_for
+    refused, receive = set(), TaskService.receive
 
-    def refuse_once(host, owned, incoming):
+    def refuse_once(service, incoming):
         if incoming.call.key in refused:
-            return activate(host, owned, incoming)
+            return receive(service, incoming)
         refused.add(incoming.call.key)
         raise incoming.overloaded("the run", "the test says so")
 
-    monkeypatch.setattr(Host, "_activate_for", refuse_once)
+    monkeypatch.setattr(TaskService, "receive", refuse_once)
     async with run_app(shop.app, workers=1):
         await asyncio.gather(*burst(shop.quick.start))
         assert len(refused) == BURST

@@ -28,7 +28,8 @@ class World(work.WorkKind):
     def __init__(self, seed):
         self.random, self.time, self.is_faulty, self.is_replaced = random.Random(seed), 1000.0, True, seed % 2
         self.rows, self.alarms, self.busy, self.slots, self.errors = {}, {}, set(), {}, []
-        self.tasks, self.watcher = Tasks(), Mock(table=SimpleNamespace(workers={}, claim=lambda *_: self.claim))
+        table = SimpleNamespace(workers={}, declarations={}, claim=lambda *_: self.claim)
+        self.tasks, self.watcher = Tasks(), Mock(table=table)
         self.tasks.loop.set_exception_handler(lambda _, context: self.errors.append(context))
         deadlines = SimpleNamespace(add=self.add_deadline, remove=self.alarms.pop)
         environment = Mock(tasks=self.tasks, deadlines=deadlines, runtime=Mock(clock=self))

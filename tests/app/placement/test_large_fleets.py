@@ -2,7 +2,7 @@
 
 import asyncio
 import sys
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -15,8 +15,7 @@ from quorate.app.core.records.slots import Declaration, Offer, TaskOffer
 from quorate.app.placement import plan, watcher
 from quorate.app.placement.plan import Placer, encode_plans, next_plan
 from quorate.app.placement.table import CORDONS, DRAINS, WORKERS, Table, Worker
-from quorate.app.tasks.dispatch.pings import Pings
-from quorate.app.tasks.dispatch.roster import Roster
+from quorate.app.tasks.roster import counters_of
 
 DECLARATIONS = {name: Declaration("sharded", slots) for name, slots in {"a": 8, "b": 8, "c": 256, "d": 1}.items()}
 OFFERS = dict.fromkeys(DECLARATIONS, Offer(task=TaskOffer("default")))
@@ -70,7 +69,7 @@ def test_calls_for_a_change_of_workers_do_not_grow_with_the_fleet(change):
         sys.setprofile(lambda frame, event, argument: events.append(event))
         try:
             change(table)
-            Roster(table).dispatcher_of("default")
+            counters_of(table)
             placer.decide(table, 1.0)
             store_plans(table)
             placer.decide(table, 1.1)
@@ -109,25 +108,6 @@ def test_placer_decides_as_if_it_planned_each_component_after_each_change(change
             expected = next_plan(component, declaration.slots, stored, candidates, table.cordons)
             assert written.get(component) == (None if expected is stored else expected)
             assert placer._cached_targets[component].mine == set(plan._planned_slots(stored, expected, names, "w5"))
-
-
-@pytest.mark.parametrize(("size", "expected"), [(10, 5), (100, 1)])
-@in_event_loop
-async def test_large_fleet_pings_a_slow_worker_less_often(size, expected):
-    loop = Mock(create_future=asyncio.Future)  # its timers ring only when this test says so
-    caller = Mock(ping=AsyncMock(return_value=True))
-    pings = Pings(Mock(loop=loop, start=asyncio.create_task), settled(size)[0], caller)
-
-    async def count_pings(checks):
-        for _ in range(checks):
-            assert not pings.is_overdue("w0")
-            await asyncio.sleep(0)
-        return caller.ping.call_count
-
-    assert await count_pings(5) == expected
-    _, ring, *arguments = loop.call_later.call_args.args
-    ring(*arguments)
-    assert await count_pings(1) == expected + 1
 
 
 @in_event_loop

@@ -268,7 +268,7 @@ class Caller(BaseCaller):
             if failed is not None or server is None or time.monotonic() >= outgoing.deadline:
                 if server not in (None, failed) and servers.has_just_failed(server.worker, 2 * MOVED_SECONDS):
                     await asyncio.sleep(MOVED_SECONDS)  # all workers fail, as in an outage
-                await self._wait_for_other_claim(outgoing, failed)
+                await self._wait_for_other_claim(outgoing, failed or server)
                 if (server := servers.choose(task)) is None:
                     failed = None
                     continue
