@@ -1,6 +1,7 @@
 """What commands show of an app with many tasks, of killed attempts, and of retries without an error."""
 
 import re
+import types
 
 import pytest
 
@@ -30,7 +31,9 @@ def test_status_summarizes_the_slots_that_are_in_order(url, shell, capsys):
         return capsys.readouterr().out
 
     app = q.App("books")
-    declare_tasks(app, range(20))
+    declare_tasks(app, range(3))
+    for number in range(20):
+        app.sharded(slots=2)(types.new_class(f"Book{number}", (q.Component[str],)))
     with SyncRunning(lambda: app.run(url)):
         [document] = shell.json("status books", code=None)["apps"]
     components = document["components"]
@@ -39,19 +42,19 @@ def test_status_summarizes_the_slots_that_are_in_order(url, shell, capsys):
         component.update(owned=2, moving=0)
     document["health"]["reasons"] = []
     assert "slots: 40 of 40 owned, in 20 components" in shown()
-    assert "task_" not in shown()
+    assert "Book" not in shown()
 
     for component in components[:12]:
         component["moving"] = 1
     components[-1]["owned"] = 1
-    names = re.findall(r"^task_\d+", shown(), re.M)
+    names = re.findall(r"^Book\d+", shown(), re.M)
     assert (names[0], len(names), "and 3 more" in shown()) == (components[-1]["name"], 10, True)
 
     document["history"] = [{"workflow": f"flow_{day}", "since": f"2026-03-{day}T00:00:00Z"} for day in range(10, 30)]
     assert re.findall(r"^flow_(\d+)", shown(), re.M) == [str(day) for day in range(29, 19, -1)]
     stopped = shell.run("status books", code=1).stdout
     assert "slots: 0 of 40 owned" in stopped
-    assert stopped.index("no worker runs") < stopped.index("task_")
+    assert stopped.index("no worker runs") < stopped.index("Book")
 
 
 def test_queues_give_the_same_advice_once(url, shell):
@@ -79,9 +82,9 @@ async def test_killed_attempt_waits_while_no_worker_runs(names):
     shop = Shop()
     async with run_app(shop.app, workers=1) as rig, open_admin(rig.client, "shop") as admin, open_runs(admin) as reader:
         await shop.start(*names)
-        await until(lambda: shop.begun == ["long"] and reader.has_index("work", "by_status"))
+        await until(lambda: shop.begun == ["long"])
         await rig.kill(rig.workers[0])
-        await until(lambda: not admin.table.workers and reader.has_no_owners("work"))
+        await until(lambda: not admin.table.workers and reader.is_unattended("work"))
         [jobs] = (await read_queues(admin))["queues"]
         assert (jobs["executing"], jobs["waiting"], jobs["oldest_wait"] > 0) == (0, len(names), True)
         status = await shop.queue.status()
@@ -101,13 +104,13 @@ async def test_cancel_of_waiting_tasks_spares_the_attempt_of_an_absent_worker(mo
 
     async def lose_the_worker(*_):
         await rig.kill(rig.workers[0])
-        await until(lambda: not admin.table.workers and reader.has_no_owners("work"))
+        await until(lambda: not admin.table.workers and reader.is_unattended("work"))
 
     shop = Shop()
     monkeypatch.setattr(runs, "wait_for_arrivals", lose_the_worker)
     async with run_app(shop.app, workers=1) as rig, open_admin(rig.client, "shop") as admin, open_runs(admin) as reader:
         await shop.start("long", "next")
-        await until(lambda: shop.begun == ["long"] and reader.has_index("work", "by_status"))
+        await until(lambda: shop.begun == ["long"])
         selection = await runs.select_for_cancel(reader, RunFilter("work", stage="waiting"))
         assert selection.ids_by_workflow() == {"work": ["next"]}
 
@@ -126,7 +129,6 @@ async def test_each_group_of_failures_has_a_title_and_errors_come_first():
             run = await fail.at(timeout=PATIENCE).start(number)
             expected = ("failed", None) if isinstance(error, q.GiveUp) else ("running", "retrying")
             await until(lambda run=run: stage_of(run), expected)
-        await until(lambda: reader.has_index("fail", "by_status"))
         groups = (await group_failures(reader)).groups
         for group, name in zip(groups, ["GiveUp", "OSError", "ValueError", "RetryAfter"], strict=True):
             assert name in group.title

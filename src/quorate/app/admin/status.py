@@ -16,6 +16,7 @@ from quorate.app.admin.queues import read_overview
 from quorate.app.admin.requests import Examine, Measure
 from quorate.app.admin.state import Document
 from quorate.app.core.records.routes import NO_ADDRESS
+from quorate.app.core.records.tasks import TASK
 from quorate.app.door.entrance import describe_conversion
 from quorate.app.health.monitor import RUNNING_MAX
 from quorate.app.health.status import Backlog, QueueLoad, Reason, Report, describe_unreachable, judge
@@ -54,6 +55,8 @@ async def read_status(admin: Admin) -> Document:
     ]  # fmt: skip
     components = []
     for component, declaration in sorted(table.declarations.items()):
+        if declaration == TASK:  # it has no slots
+            continue
         claims = table.claims.get(component, {})
         plan = table.plans.get(component)
         moving = 0 if plan is None else sum(plan.owner(int(slot)) != claim.worker for slot, claim in claims.items())
