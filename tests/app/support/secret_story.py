@@ -177,7 +177,9 @@ async def send_without_workers(engine):
     with engine.begin() as connection:
         for how in "fail", "succeed":  # the second row is set aside
             database.send_sync(connection, on_loop.at("sent").start, how, LOGIN)
-            in_thread.at("enqueued", timeout=PATIENCE).enqueue(how, LOGIN, TOKEN, other=LOGIN)
+    in_thread.at("enqueued", timeout=PATIENCE).enqueue("fail", LOGIN, TOKEN, other=LOGIN)
+    again = in_thread.at("enqueued", timeout=PATIENCE)
+    await expect(quorate.InvalidArgument, lambda: again.enqueue("succeed", LOGIN, TOKEN, other=LOGIN))
     on_loop.at("delayed", after=3600, timeout=PATIENCE).enqueue("fail", LOGIN)
     async with app.connect():
         await expect(quorate.Unreachable, lambda: on_loop.at(timeout=0.01).start("fail", LOGIN))
@@ -208,7 +210,6 @@ async def end_in_every_way():
     await expect(vault.Locked, lambda: read_all(safe.watch(LOGIN)))
     await safe.forward()
     await wait_for_output("app messages vault Safe", "set aside")
-    await wait_for_output("app messages vault", "enqueued")
     await wait_for_output("app messages vault", "sent")
 
 
@@ -274,7 +275,7 @@ async def deploy_other_types():
             await new.Wait.at(id, timeout=PATIENCE).signal(new.Wait.go, None)
             await wait_for_status(new.Wait.at(id, timeout=PATIENCE), "stuck")
         await wait_for_status(new.retyped.at("stored", timeout=PATIENCE), "stuck", "failed")
-        await wait_for_output("app messages changing", "enum")
+        await wait_for_output("app runs list changing retyped --status stuck", "enqueued")
         for command in "status", "queues", "runs failures":
             await run_command(f"app {command} changing --json")
     await asyncio.to_thread(browse, "changing")
