@@ -53,9 +53,8 @@ async def test_enqueued_tasks_are_copied_once_and_join_those_of_the_target(comma
         else:
             options = f"--store={store}", f"--to-url={target}", "--to-store=cluster"
             await asyncio.to_thread(Shell(url).run, "migrate shop", *options)
-    async with shop.app.run(target) as running:
+    async with shop.app.run(target):
         await until(lambda: sorted(shop.begun), ["a", "already there", "b", "earlier", "other"])
-        await until(lambda: running.client.count(prefix="incoming/"), 0)
 
 
 @in_event_loop
@@ -63,9 +62,9 @@ async def test_remove_counts_and_deletes_enqueued_tasks(url):
     shop = Shop()
     await leave_enqueued_tasks(shop, url, "cluster")
     async with quorate.aio.connect(url) as client:
-        assert "1 message" in (await asyncio.to_thread(Shell(url).run, "remove shop other --yes")).output
-        assert await client.count(prefix=".quorate/app/shop/incoming/other/") == 0
-        assert await client.count(prefix=".quorate/app/shop/incoming/work/") >= 2
+        assert "1 task" in (await asyncio.to_thread(Shell(url).run, "remove shop other --yes")).output
+        assert await client.count(prefix=".quorate/app/shop/task-ids/other/") == 0
+        assert await client.count(prefix=".quorate/app/shop/task-ids/work/") >= 2
         await asyncio.to_thread(Shell(url).run, "remove shop --yes")
         assert await client.count() == 0
         async with shop.app.connect(client):

@@ -21,9 +21,11 @@ from quorate.app.admin.connection import Admin, listed
 from quorate.app.admin.requests import Write
 from quorate.app.admin.state import address_of
 from quorate.app.admin.stopped import StoppedApp
+from quorate.app.admin.task_copies import TaskPlace, erase_rows
 from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.head import decode_head
 from quorate.app.core.records.slots import Declaration, Offer
+from quorate.app.door.incoming import INCOMING, folder_of
 from quorate.app.limits.records import PREFIX
 from quorate.app.placement.claims import find_lingering_owner
 from quorate.app.placement.copies import check_store_owner
@@ -41,7 +43,6 @@ from quorate.app.state.store import BulkStore, Row
 from quorate.app.stores.binding import CLUSTER, RECORD, StoreRecord, open_catalog, store_of
 from quorate.app.stores.cluster import ClusterRows
 from quorate.app.stores.reserve import commit_with_reserve
-from quorate.app.tasks.intake.rows import INCOMING, folder_of
 from quorate.errors import InvalidArgument, Rejected
 
 if TYPE_CHECKING:
@@ -67,14 +68,12 @@ async def open_removal(admin: Admin, url: str, component: str | None, job: str |
     record = await StoreRecord.read(admin.client)
     if component is not None or job is not None:
         record.check_finished(admin.name)
-    if component is not None and not await admin.client.count(prefix=folder_of(component)):
-        # Raise for an unknown component, unless it has enqueued rows: a task can be enqueued although no worker has
-        # ever declared it.
-        admin.declaration(component)
     is_database = record.identity not in ("", CLUSTER) and not record.is_custom
     with open_catalog(admin.name, store_of(admin.client, url) if is_database else CLUSTER) as catalog:
         await check_store_owner(admin.client, record, catalog)
         removal = Removal(admin, record, catalog, component, job)
+        if component is not None and component not in admin.table.declarations and not await removal.count_tasks():
+            admin.declaration(component)  # this raises; but a task can be enqueued although no worker has declared it
         await removal.check_undeclared()
         if is_database and catalog is None:
             raise record.other_store(admin.name)
@@ -130,18 +129,43 @@ class Removal:
         return self._component is None or self._component in worker.offers
 
     async def count(self) -> dict[str, int]:
-        """Return how many keys, map items, reminders and messages would be deleted."""
+        """Return how many keys, map items, reminders and messages would be deleted, and tasks if there are any."""
         counts = Counter(dict.fromkeys(_COUNTED.values(), 0))
         async for rows in self._rows(await self._open_store()):
             if self._job is not None:
                 rows = [row for row in rows if row.kind == "head" and decode_head(row.value or b"").value]
             counts.update(_COUNTED[row.kind] for row in rows if row.kind in _COUNTED)
-        if self._job is None:  # an enqueued task is a message that has not been relayed yet
-            folder = INCOMING if self._component is None else folder_of(self._component)
-            counts["messages"] += await self._admin.client.count(prefix=folder)
+        if self._job is None and (tasks := await self.count_tasks()):
+            counts["tasks"] = tasks
         if self._job is not None and not counts["keys"] and self.untouched is None:
             raise InvalidArgument(f"{self.target} has no record: see `quorate app keys {self._admin.name} {JOBS}`")
         return dict(counts)
+
+    async def count_tasks(self) -> int:
+        """Return how many runs of tasks would be deleted."""
+        folder = INCOMING if self._component is None else folder_of(self._component)
+        total = await self._admin.client.count(prefix=folder)
+        for place in await self._task_places():
+            async with place.open() as store:
+                counts = await store.count(0.0, with_ended=True)
+            total += sum(sum(one.by_state.values()) for task, one in counts.items() if self._component in (None, task))
+        return total
+
+    async def _task_places(self) -> list[TaskPlace]:
+        keys = TaskPlace(self._admin.client)
+        if self._catalog is None:
+            return [keys]
+        await self._record.open_rows(self._catalog)  # refuses another database
+        return [keys, keys._replace(catalog=self._catalog)]
+
+    async def _delete_tasks(self, task: str) -> None:
+        await self._admin.client.delete_range(prefix=folder_of(task))
+        for place in await self._task_places():
+            async with place.open() as store:
+                async for page in store.read_all():
+                    if rows := [stored for stored in page if stored.row.task == task]:
+                        await self._check_fence()
+                        await erase_rows(store, rows)
 
     async def run(self) -> None:
         """Remove the target. Raises Rejected if a worker has declared it meanwhile."""
@@ -149,7 +173,7 @@ class Removal:
         if self._component is None:
             await self._remove_app()
         elif self._job is None and self._component not in self._admin.table.declarations:
-            await self._admin.client.delete_range(prefix=folder_of(self._component))
+            await self._delete_tasks(self._component)
         elif self._job is None:
             await self._remove_component(self._component)
         elif self._admin.table.candidates(JOBS):
@@ -177,9 +201,10 @@ class Removal:
         if self._catalog is not None:
             remaining = {other: value for other, value in self._admin.table.declarations.items() if other != name}
             await self._catalog.declare(self._record.cluster, remaining)
-        for prefix in (folder_of(name), f"{PLACES}{name}/"):
-            await self._check_fence()
-            await self._admin.client.delete_range(prefix=prefix)
+        await self._check_fence()
+        await self._delete_tasks(name)
+        await self._check_fence()
+        await self._admin.client.delete_range(prefix=f"{PLACES}{name}/")
         await self._commit(op.delete(SCANS + name), op.delete(PLANS + name), op.delete(component_key(name)))
 
     async def _declare(self, name: str, declaration: Declaration) -> None:
@@ -213,6 +238,8 @@ class Removal:
         self._fence = RECORD, app.revision
         if catalog is not None:
             await self._delete_rows()
+            async with TaskPlace(admin.client, catalog).open() as table:
+                await table.clear()
             await catalog.declare(self._record.cluster, {})
             await catalog.assign(await self._record.find_registration(catalog), "", is_complete=True)
         first, second = sorted((SECRET, RECORD))  # deleted last, because a retry needs them

@@ -12,11 +12,12 @@ from msgspec.structs import replace
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.admin.incoming import dump_incoming
+from quorate.app.admin.task_copies import TaskPlace, dump_incoming
 from quorate.app.common.batches import in_batches
 from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.slots import Declaration
 from quorate.app.door.conversion import CONVERTER
+from quorate.app.door.enqueued import OLD_GUARD
 from quorate.app.placement.claims import find_lingering_owner
 from quorate.app.placement.table import (
     COMPONENTS,
@@ -112,7 +113,7 @@ class StoppedApp:
 
     async def refuse_tasks(self) -> None:
         """After :meth:`leave`, make ``enqueue`` fail. Its rows are final from now on."""
-        await self._write(op.delete(HAS_INCOMING))
+        await self._write_all([op.delete(guard) for guard in {HAS_INCOMING, OLD_GUARD}])
 
     async def _keep_workers_out(self, **changes: Any) -> None:
         before = self.record
@@ -152,7 +153,9 @@ class StoppedApp:
             earlier_epoch = max(self.earlier_epoch, int(time.time() * 1e6))
             changes["epoch_offset"] = max(self.record.epoch_offset, earlier_epoch - revision)
         if self.record.moved_to and await anext(dump_incoming(self.client), None) is not None:
-            await self._write(op.put(HAS_INCOMING, b""))
+            await self._write(op.put(OLD_GUARD, b""))
+        if self.record.moved_to and await TaskPlace(self.client).has_keys():
+            await self._write(op.put(HAS_INCOMING, b""))  # so that workers look for staged rows
         await self.update(unfinished="", checksum="", moved_to="", **changes)
 
     async def _declare(self, components: Mapping[str, Declaration]) -> None:

@@ -5,6 +5,8 @@ lets workers in. An interrupted copy is marked as such in the target, so a retry
 
 A move to another cluster closes the source to workers before the copy. It closes it to ``enqueue`` only when the rest
 has been copied, and then moves the enqueued tasks. So each task is either refused or moved.
+
+``task_copies.py`` lets the rows of tasks take part as rows of the state.
 """
 
 from __future__ import annotations
@@ -18,11 +20,13 @@ from msgspec.structs import replace
 
 from quorate.app.admin.archive import Archive, Checksum, write_archive
 from quorate.app.admin.connection import listed
-from quorate.app.admin.incoming import delete_incoming, dump_incoming, is_incoming, restore_incoming
 from quorate.app.admin.stopped import StoppedApp
+from quorate.app.admin.task_copies import STATE, StateWithTasks, TaskPlace, is_enqueued
 from quorate.app.common.entropy import random_id
 from quorate.app.core._core import slot_of
+from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.slots import Declaration
+from quorate.app.core.records.tasks import TASK
 from quorate.app.placement.copies import check_store_owner, check_store_workers
 from quorate.app.placement.table import DATABASES, PAUSES
 from quorate.app.state.store import BulkStore, Row
@@ -55,6 +59,11 @@ class Place:
         """The store, for messages."""
         return StoreRecord().shown if self.catalog is None else self.catalog.shown
 
+    @property
+    def tasks(self) -> TaskPlace:
+        """The rows of the app's tasks in this store."""
+        return TaskPlace(self.app.client, self.catalog)
+
     async def identity(self) -> str | None:
         """Return the identity of the store, or None for a database that does not know the app."""
         if self.catalog is None:
@@ -72,10 +81,10 @@ class Place:
             raise Unsupported(f"the app {name} keeps its state in {record.shown}, which this command cannot open")
         if self.catalog is not None:
             await check_store_owner(self.app.client, record, self.catalog)
-            return await record.open_rows(self.catalog)
+            return StateWithTasks(await record.open_rows(self.catalog), self.tasks)
         if record.identity != CLUSTER:
             raise record.other_store(name)
-        return self.app.rows()
+        return StateWithTasks(self.app.rows(), self.tasks)
 
 
 @dataclass
@@ -98,20 +107,23 @@ class Transfer:
             source.app.record.check_finished(source.app.name)
             store = await source.open_state()
             expected = await self._measure(store)
-            app, incoming_count = source.app, 0
+            app, enqueued_count = source.app, 0
 
             async def pages() -> AsyncIterator[list[Row]]:
-                nonlocal incoming_count
+                nonlocal enqueued_count
                 async for rows in self._pages("copying", store):
                     yield rows
-                async for rows in dump_incoming(app.client):
-                    incoming_count += len(rows)
+                async for rows in source.tasks.dump_enqueued():
+                    enqueued_count += len(rows)
                     yield rows
 
-            await write_archive(temporary, app.name, app.components, pages(), app.record, await app.highest_epoch())
+            record = app.record
+            if not record.is_converted and await source.tasks.has_keys():  # no earlier release could import those
+                record = replace(record, version=FORMAT, needs_conversion=True)
+            await write_archive(temporary, app.name, app.components, pages(), record, await app.highest_epoch())
             await self._verify(Archive(temporary), str(expected), {})
             await source.app.check_stopped()
-        return expected.rows + incoming_count
+        return expected.rows + enqueued_count
 
     async def import_(self, path: Path, target: Place) -> int:
         """Make an exported file the state of an app."""
@@ -139,9 +151,9 @@ class Transfer:
         if is_same_store and target.catalog is not None:
             count = await self._hand_over(source, target, target.catalog)
         else:
-            count = await self._copy(await source.open_state(), self._resized(app.components), target, app)
+            count = await self._copy(await source.open_state(), self._resized(app.components), target, source)
         if target.app is not app:
-            await delete_incoming(app.client)
+            await source.tasks.delete_enqueued()
             await app.client.delete_range(prefix=PAUSES)
         return count
 
@@ -214,16 +226,19 @@ class Transfer:
         await app.begin(command, components, identity="")
         await app.redeclare(components)
         await catalog.assign(registration, cluster, is_complete=True)
+        tasks = TaskPlace(app.client, catalog, cluster)
+        await tasks.forget_workers([name for name in components if components[name] == TASK])
         if origin is not None:
-            await _move_queues(origin, app)
+            await _move_queues(origin, TaskPlace(origin.client), tasks)
         await app.finish(identity=registration.identity, shown=target.shown, cluster=cluster)
 
     # Copying
 
     async def _copy(
-        self, source: BulkStore | Archive, components: Components, target: Place, origin: StoppedApp | None
+        self, source: BulkStore | Archive, components: Components, target: Place, place: Place | None
     ) -> int:
-        app, catalog = target.app, target.catalog
+        """Copy a file, or the state in ``place``."""
+        app, catalog, origin = target.app, target.catalog, None if place is None else place.app
         await check_store_owner(app.client, app.record, catalog)
         if origin is not app:
             app.postpones_expiry = True
@@ -239,10 +254,12 @@ class Transfer:
                 await self._verify(source, str(expected), {})
             if catalog is not None:  # declare again: the earlier transfer may have stopped just before this
                 await catalog.declare(app.record.cluster, components)
-            incoming_count = await _copy_incoming(source, origin, app)
+            enqueued_count = await _copy_enqueued(source, place, app, target.tasks)
+            if catalog is not None:
+                await target.tasks.delete_copied_keys()
             if app.record.moved_to:
                 await app.finish()
-            return expected.rows + incoming_count
+            return expected.rows + enqueued_count
 
         registration = None if catalog is None else await catalog.register()
         if catalog is not None:  # older tables have no place for index rows
@@ -256,24 +273,33 @@ class Transfer:
         if origin is not app:
             await app.redeclare(components)
         cluster = random_id(16)
-        store: BulkStore = app.rows()
+        store = StateWithTasks(app.rows(), target.tasks)
         if catalog is not None and registration is not None:
+            # Tasks that were enqueued stay in the app's own table. In any other, they may have run elsewhere since.
+            if origin is not None or (registration.is_complete and registration.cluster != app.record.cluster):
+                async with target.tasks.open() as table:
+                    await table.clear()
             await catalog.assign(registration, cluster, is_complete=False)
-            store = catalog.open_store(registration, cluster)
+            store = StateWithTasks(catalog.open_store(registration, cluster), TaskPlace(app.client, catalog, cluster))
         async for rows in self._pages("clearing", store, has_total=False):
             await store.restore([replace(row, value=None) for row in rows])
         async for rows in self._pages("copying", source):
             await store.restore([_placed(row, components) for row in rows])
         await self._verify(store, str(expected), components)
-        incoming_count = await _copy_incoming(source, origin, app)
+        enqueued_count = await _copy_enqueued(source, place, app, store.tasks)
         if origin is app:  # done last, so that an aborted copy keeps the old slot counts
             await app.redeclare(components)
         if catalog is None or registration is None:
             await app.finish(identity=CLUSTER, shown=target.shown, cluster="", has_partial_copy=False)
         else:
+            if origin is app:  # a repeated command goes on from here, and does not copy the remaining keys again
+                await app.update(identity=registration.identity, shown=target.shown, cluster=cluster)
+            else:
+                await target.tasks.erase_keys(STATE)  # the state that this replaces may have been in the cluster
+            await store.tasks.delete_copied_keys()
             await app.finish(identity=registration.identity, shown=target.shown, cluster=cluster)
             await catalog.declare(cluster, components)
-        return expected.rows + incoming_count
+        return expected.rows + enqueued_count
 
     async def _check_equal(self, source: Place, target: Place) -> None:
         """Distinguish a second URL of a database from an outdated backup, which has the same identity."""
@@ -299,7 +325,7 @@ class Transfer:
             store = target.catalog.open_store(registration, registration.cluster)
         elif record.has_partial_copy:
             return False
-        return await anext(store.dump(), None) is not None
+        return await anext(StateWithTasks(store, target.tasks).dump(), None) is not None
 
     async def _is_copied(self, target: Place, components: Components, expected: Checksum) -> bool:
         """Return whether the same command has succeeded before."""
@@ -325,6 +351,7 @@ class Transfer:
             rows = await self._verify(store, app.record.checksum, components)
             await app.redeclare(components)
         if catalog is not None:
+            await place.tasks.delete_copied_keys()
             await catalog.declare(app.record.cluster, components)
         await app.finish()
         return rows
@@ -345,7 +372,7 @@ class Transfer:
     ) -> AsyncIterator[list[Row]]:
         count = 0
         async for page in source.dump():
-            yield (rows := [row for row in page if not is_incoming(row)])
+            yield (rows := [row for row in page if not is_enqueued(row)])
             count += len(rows)
             self.progress(step, count, self._total if has_total else None)
 
@@ -371,21 +398,21 @@ class Transfer:
         return checksum.rows
 
 
-async def _copy_incoming(source: BulkStore | Archive, origin: StoppedApp | None, target: StoppedApp) -> int:
-    """Add the enqueued tasks of a file, or of an app in another cluster, to the target. Return their number."""
-    if origin is target:
-        return 0
-    if origin is not None:
-        return await _move_queues(origin, target)
-    return sum([await restore_incoming(target.client, rows) async for rows in source.dump()])
+async def _copy_enqueued(source: BulkStore | Archive, place: Place | None, app: StoppedApp, target: TaskPlace) -> int:
+    """Add the enqueued tasks of a file or a place to the target, which belongs to ``app``. Return their number."""
+    if place is None:
+        return await target.add_enqueued(source.dump())
+    if place.app is app:
+        return await target.add_enqueued(place.tasks.dump_enqueued(with_unconverted=False))
+    return await _move_queues(place.app, place.tasks, target)
 
 
-async def _move_queues(origin: StoppedApp, target: StoppedApp) -> int:
+async def _move_queues(origin: StoppedApp, source: TaskPlace, target: TaskPlace) -> int:
     """Copy the pauses, the ids of databases and the enqueued tasks of an app. Return the number of tasks."""
     for row in [*await origin.client.range(prefix=PAUSES), *await origin.client.range(prefix=DATABASES)]:
         await target.client.put(row.key, row.value)
     await origin.refuse_tasks()
-    return sum([await restore_incoming(target.client, rows) async for rows in dump_incoming(origin.client)])
+    return await target.add_enqueued(source.dump_enqueued())
 
 
 def _placed(row: Row, components: Components) -> Row:

@@ -19,15 +19,27 @@ from quorate.app.common.batches import in_batches
 from quorate.app.core._core import slot_of
 from quorate.app.core.records.slots import Declaration, SlotId
 from quorate.app.placement.claims import create_claims, delete_claims
+from quorate.app.placement.table import INDEXES, PLANS, SCANS, component_key, put_declaration
 from quorate.app.state.scan import scan_keys
-from quorate.app.state.store import Address, Commit, Entry
+from quorate.app.state.store import Address, Commit, Entry, StateStore
 from quorate.app.stores.binding import Binding
 from quorate.app.stores.reserve import commit_with_reserve
+from quorate.app.tasks.stores.interface import TaskStore
 from quorate.app.transport.waiting import gather_all
+from quorate.app.workflows.replay.program import Program
 from quorate.backends.service import KeyReserved
 from quorate.recipes.claims import guarded_rows_max
 
-__all__ = ["CONVERTER", "POLL_SECONDS", "PROGRESS", "Bookmark", "Conversion", "Edit", "read_progress"]
+__all__ = [
+    "CONVERTER",
+    "POLL_SECONDS",
+    "PROGRESS",
+    "Bookmark",
+    "ClaimedComponent",
+    "Conversion",
+    "Edit",
+    "read_progress",
+]
 
 CONVERTER: Final = "converter"
 """The row that names the converting process, and belongs to its session."""
@@ -73,16 +85,19 @@ class Conversion:
     """The access to an app's state for the process whose ``session`` owns the row ``CONVERTER``.
 
     ``declarations`` are those in the cluster. ``plain_components`` are those that are known not to be workflows.
+    ``programs`` are the tasks that this worker declares, and ``tasks`` has the rows of all tasks.
     """
 
     def __init__(
         self, binding: Binding, session: Session, progress: Bookmark, declarations: Mapping[str, Declaration],
-        plain_components: set[str],
+        plain_components: set[str], programs: Mapping[str, Program], tasks: TaskStore,
     ) -> None:  # fmt: skip
         self.client: Final = binding.client
         self.store: Final = binding.store
         self.binding: Final = binding
-        self.declarations: Final = declarations
+        self.declarations: Final = dict(declarations)
+        self.programs: Final = programs
+        self.tasks: Final = tasks
         self.plain_components: Final = plain_components
         self.progress = progress
         self._session = session
@@ -90,7 +105,7 @@ class Conversion:
 
     def has_keys(self, component: str) -> bool:
         """Return whether a component is declared, and its slots follow from its keys, unlike those of daemons."""
-        return component in self.declarations and not self.declarations[component].kind.startswith("daemon")
+        return component in self.declarations and not self.declarations[component].kind.startswith(("daemon", "task"))
 
     def address_of(self, component: str, key: bytes) -> Address:
         """Return the address of a key of a component that :meth:`has_keys`."""
@@ -143,6 +158,31 @@ class Conversion:
             await gather_all(self._write(address, epoch, edit) for slot_id in slot_ids for address in by_slot[slot_id])
             await delete_claims(self.client, self._session, dict.fromkeys(slot_ids, epoch))
 
+    @contextlib.asynccontextmanager
+    async def claiming(self, component: str) -> AsyncIterator[ClaimedComponent]:
+        """Claim all slots of a component that is about to go, as :meth:`rewrite` does. Forget them at the end."""
+        slot_ids = [(component, slot) for slot in range(self.declarations[component].slots)]
+        batches, epochs = in_batches(slot_ids, guarded_rows_max(self.client.capabilities)), dict[SlotId, int]()
+        for batch in batches:
+            epochs |= dict.fromkeys(batch, await self._claim(batch))
+            await gather_all(self.store.take(slot_id, epochs[slot_id]) for slot_id in batch)
+        yield ClaimedComponent(self, component, epochs)
+        for batch in batches:
+            await gather_all(self.store.forget_slot(slot_id, epochs[slot_id]) for slot_id in batch)
+            await delete_claims(self.client, self._session, {slot_id: epochs[slot_id] for slot_id in batch})
+
+    async def redeclare(self, component: str, declaration: Declaration | None) -> None:
+        """Replace or delete the declaration of a component, and delete what was planned and noted for its slots."""
+        write = op.delete(component_key(component)) if declaration is None else put_declaration(component, declaration)
+        deletions = [op.delete(prefix + component) for prefix in (PLANS, INDEXES, SCANS)]
+        await commit_with_reserve(self.client.transaction().then(*deletions, write), session=self._session)
+        if declaration is None:
+            del self.declarations[component]
+        else:
+            self.declarations[component] = declaration
+        if self.binding.catalog is not None:
+            await self.binding.catalog.declare(self.binding.record.cluster, self.declarations)
+
     async def _claim(self, slot_ids: Sequence[SlotId]) -> int:
         """Claim slots, and return their epoch. The claims of a dead process can outlast its row for a moment."""
         while True:
@@ -152,11 +192,42 @@ class Conversion:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _write(self, address: Address, epoch: int, edit: Callable[[Address, bytes], Awaitable[Edit]]) -> None:
-        """Commit an edit. If it needs several commits, the head comes last, so that an interrupted edit is repeated."""
         version, data = await self.store.load(address)
-        head, entries = await edit(address, data)
-        *batches, last = list(in_batches(list(entries), self.store.entries_max)) or [[]]
-        for batch in batches:
-            version = await self.store.commit(Commit(address, epoch, version, None, batch, is_deletion=True))
-        if head is not None or last:
-            await self.store.commit(Commit(address, epoch, version, head, last, is_deletion=True))
+        await _commit(self.store, address, epoch, version, *await edit(address, data))
+
+
+@final
+class ClaimedComponent:
+    """A component whose slots the converter has claimed with these ``epochs``."""
+
+    def __init__(self, conversion: Conversion, name: str, epochs: Mapping[SlotId, int]) -> None:
+        self.name: Final = name
+        self.epochs: Final = epochs
+        self._conversion = conversion
+
+    async def write(self, address: Address, version: int, head: bytes | None, entries: Sequence[Entry]) -> None:
+        """Change a key that was loaded at ``version``. An empty ``head`` is deleted."""
+        await _commit(self._conversion.store, address, self.epochs[self.name, address.slot], version, head, entries)
+
+    async def delete(self, entries: Iterable[tuple[bytes, Entry]]) -> None:
+        """Commit the deletions of entries, each of which comes with its key."""
+        by_key: dict[bytes, list[Entry]] = {}
+        for key, entry in entries:
+            by_key.setdefault(key, []).append(entry)
+
+        async def delete(key: bytes) -> None:
+            address = self._conversion.address_of(self.name, key)
+            await self.write(address, (await self._conversion.store.load(address))[0], None, by_key[key])
+
+        await gather_all(map(delete, by_key))
+
+
+async def _commit(
+    store: StateStore, address: Address, epoch: int, version: int, head: bytes | None, entries: Sequence[Entry]
+) -> None:
+    """Change a key. If that needs several commits, the head comes last, so that an interrupted change is repeated."""
+    *batches, last = in_batches(entries, store.entries_max) or [[]]
+    for batch in batches:
+        version = await store.commit(Commit(address, epoch, version, None, batch, is_deletion=True))
+    if head is not None or last:
+        await store.commit(Commit(address, epoch, version, head, last, is_deletion=True))

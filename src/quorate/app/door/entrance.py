@@ -13,7 +13,8 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from types import MappingProxyType
 from typing import Final
 
 import msgspec
@@ -25,24 +26,24 @@ from quorate.app.common.batches import in_batches
 from quorate.app.core.records.format import FORMAT
 from quorate.app.core.records.slots import Declaration
 from quorate.app.door.conversion import CONVERTER, POLL_SECONDS, PROGRESS, Conversion, read_progress
+from quorate.app.door.enqueued import convert_enqueued
 from quorate.app.door.journals import convert_journals
+from quorate.app.door.placing import without_staging
 from quorate.app.door.receipts import RECEIPTS, delete_finished_receipts, name_senders
+from quorate.app.door.tasks import convert_task
 from quorate.app.placement.table import COMPONENTS, Table, decode_worker, put_declaration
 from quorate.app.placement.watcher import read_rows_of_live_workers
 from quorate.app.stores.binding import RECORD, Binding, StoreRecord, read_record
 from quorate.app.stores.reserve import commit_with_reserve
+from quorate.app.tasks.stores.opening import open_task_store
+from quorate.app.workflows.replay.program import Program
 from quorate.backends.service import KeyReserved
 from quorate.errors import ConfigError
 from quorate.recipes.claims import guarded_rows_max
 
-__all__ = ["convert", "describe_conversion", "refuse_old_workers"]
+__all__ = ["convert", "describe_conversion", "find_old_tasks", "refuse_old_workers"]
 
-STEPS: Final[dict[str, Callable[[Conversion], Awaitable[None]]]] = {
-    "journals": convert_journals,
-    "senders of messages": name_senders,
-    "receipts": delete_finished_receipts,
-}
-"""The steps in their order. Their names are shown and stored as the progress."""
+NO_PROGRAMS: Final[Mapping[str, Program]] = MappingProxyType({})
 OBSOLETE_ROWS: Final = (RECEIPTS, "live/finalize", "live/finalize-5", "live/finalize-6", "live/finalize-7")
 LEASES_WAITED: Final = 3
 """For how many of its own leases a new worker waits for old ones, which may be stopping or dead."""
@@ -81,17 +82,29 @@ async def describe_conversion(client: Client) -> str | None:
     return f"{await read_progress(client, record.generation)}, in {converter.value.decode()}"
 
 
-async def convert(binding: Binding, ttl: float, plain_components: set[str]) -> None:
+def find_old_tasks(declarations: Mapping[str, Declaration], tasks: Iterable[str]) -> list[str]:
+    """Return those of a worker's tasks that the app has declared with slots, as earlier releases did."""
+    return sorted(name for name in tasks if name in declarations and declarations[name].kind == "sharded")
+
+
+async def convert(
+    binding: Binding, ttl: float, plain_components: set[str], programs: Mapping[str, Program] = NO_PROGRAMS
+) -> None:
     """Return once the app's data has the present format. Raises ConfigError if an old worker has joined.
 
-    ``plain_components`` are those that this worker knows not to be workflows.
+    ``plain_components`` are those that this worker knows not to be workflows, and ``programs`` are its tasks.
     """
     client, app, report_at = binding.client, binding.app, 0.0
-    if binding.record.is_converted:
-        return
+
+    async def describe_work() -> str | None:
+        if (state := await describe_conversion(client)) is not None:
+            return state
+        old_tasks = find_old_tasks((await _read_table(client)).declarations, programs)
+        return f"its task {old_tasks[0]} is next" if old_tasks else None
+
     async with await client.session(ttl, label=f"converter of {app}") as session:
         while not await _become_converter(client, session):
-            if (state := await describe_conversion(client)) is None:
+            if (state := await describe_work()) is None:
                 return
             if time.monotonic() >= report_at:
                 _log.info("waiting for the conversion of the app %s: %s", app, state)
@@ -101,8 +114,33 @@ async def convert(binding: Binding, ttl: float, plain_components: set[str]) -> N
         stored, revision = await read_record(client)
         record = stored or binding.record
         binding.check_same_state(record)
-        if not record.is_converted:
-            await _convert_alone(binding, session, revision, ttl, plain_components)
+        async with open_task_store(client, binding.catalog) as store:
+
+            async def begin(declarations: Mapping[str, Declaration]) -> Conversion:
+                progress, tasks = await read_progress(client, record.generation), without_staging(store)
+                return Conversion(binding, session, progress, declarations, plain_components, programs, tasks)
+
+            if record.is_converted:
+                await _convert_tasks(await begin((await _read_table(client)).declarations))
+                await client.delete(PROGRESS)
+            else:
+                await _convert_alone(binding, session, revision, ttl, begin)
+
+
+async def _convert_tasks(conversion: Conversion) -> None:
+    for name in find_old_tasks(conversion.declarations, conversion.programs):
+        _log.info("converting the task %s of the app %s", name, conversion.binding.app)
+        await convert_task(conversion, conversion.programs[name])
+
+
+STEPS: Final[dict[str, Callable[[Conversion], Awaitable[None]]]] = {
+    "journals": convert_journals,
+    "senders of messages": name_senders,
+    "receipts": delete_finished_receipts,
+    "tasks": _convert_tasks,
+    "enqueued tasks": convert_enqueued,
+}
+"""The steps in their order. Their names are shown and stored as the progress."""
 
 
 async def _become_converter(client: Client, session: Session) -> bool:
@@ -114,8 +152,9 @@ async def _become_converter(client: Client, session: Session) -> bool:
 
 
 async def _convert_alone(
-    binding: Binding, session: Session, revision: int, ttl: float, plain_components: set[str]
-) -> None:
+    binding: Binding, session: Session, revision: int, ttl: float,
+    begin: Callable[[Mapping[str, Declaration]], Awaitable[Conversion]],
+) -> None:  # fmt: skip
     client, app = binding.client, binding.app
 
     async def write_record(*writes: op.Operation[object], needs_conversion: bool) -> int:
@@ -130,20 +169,26 @@ async def _convert_alone(
     _log.warning("converting the data of the app %s; workers of earlier releases cannot start any more", app)
     declarations = await _mark_declarations(binding, session)
     await refuse_old_workers(client, app, ttl)
-    progress = await read_progress(client, binding.record.generation)
-    conversion, names = Conversion(binding, session, progress, declarations, plain_components), list(STEPS)
-    for name in names[names.index(progress.step) if progress.step in names else 0 :]:
+    conversion, names = await begin(declarations), list(STEPS)
+    for name in names[names.index(conversion.progress.step) if conversion.progress.step in names else 0 :]:
         await conversion.begin(name)
         await STEPS[name](conversion)
+    await _convert_tasks(conversion)  # a worker with other tasks may have passed that step
     await write_record(*map(op.delete, (PROGRESS, *OBSOLETE_ROWS)), needs_conversion=False)
     _log.warning("the data of the app %s is converted", app)
 
 
-async def _mark_declarations(binding: Binding, session: Session) -> dict[str, Declaration]:
-    """Store all declarations in the form that old workers refuse, and return them."""
-    client, table = binding.client, Table()
+async def _read_table(client: Client) -> Table:
+    """Return a table that has only the declarations."""
+    table = Table()
     for row in await client.range(prefix=COMPONENTS):
         table.put(row.key, row.value, row.create_revision, row.mod_revision, 0)
+    return table
+
+
+async def _mark_declarations(binding: Binding, session: Session) -> dict[str, Declaration]:
+    """Store all declarations in the form that old workers refuse, and return them."""
+    client, table = binding.client, await _read_table(binding.client)
     for names in in_batches(list(table.declarations), guarded_rows_max(client.capabilities)):
         conditions = [op.mod_revision(COMPONENTS + name) == table.declaration_revisions[name] for name in names]
         writes = [put_declaration(name, table.declarations[name]) for name in names]

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from quorate.app.core.records.format import FORMAT
-from quorate.app.door.entrance import convert, refuse_old_workers
+from quorate.app.door.enqueued import OLD_GUARD, follow_old_callers
+from quorate.app.door.entrance import convert, find_old_tasks, refuse_old_workers
 from quorate.app.placement.copies import check_store_workers
 from quorate.app.placement.membership import check_declarations
+from quorate.app.placement.table import Table
 from quorate.app.stores.binding import Binding, open_store
 from quorate.app.worker.renames import refuse_renamed_classes
 from quorate.app.worker.setup import WorkerSetup
@@ -31,6 +35,20 @@ async def open_storage(setup: WorkerSetup) -> Binding:
 
 async def convert_old_data(setup: WorkerSetup, binding: Binding) -> None:
     """Convert the app's data if that is needed. There is no way back, so check all else about the worker first."""
-    check_declarations(setup.declarations, setup.watcher.table)
+    watcher, table = setup.watcher, setup.watcher.table
+    tasks = {program.name: program for program in setup.programs if program.queued is not None}
+    old_tasks = [name for name in find_old_tasks(table.declarations, tasks) if not _is_offered_with_slots(table, name)]
+    check_declarations({name: one for name, one in setup.declarations.items() if name not in old_tasks}, table)
     await refuse_renamed_classes(setup, binding)
-    await convert(binding, setup.ttl, {name for name, one in setup.definitions.items() if not one.is_workflow})
+    if old_tasks or not binding.record.is_converted:
+        plain = {name for name, one in setup.definitions.items() if not (one.is_workflow or one.is_task)}
+        await convert(binding, setup.ttl, plain, tasks)
+        while find_old_tasks(table.declarations, tasks):
+            await watcher.change(1.0)
+    if await setup.client.get(OLD_GUARD) is not None:
+        setup.cancel_at_stop(asyncio.create_task(follow_old_callers(binding, watcher, setup.get_name, tasks)))
+
+
+def _is_offered_with_slots(table: Table, name: str) -> bool:
+    """Return whether a running worker declares a workflow or a component with this name."""
+    return any(offer.task is None for component, offer in table.offers() if component == name)
