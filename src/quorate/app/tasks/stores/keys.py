@@ -31,7 +31,7 @@ from quorate.app.tasks.stores.interface import (
     TimeIndex,
     Want,
 )
-from quorate.app.tasks.stores.keys_claims import claim_by_reading, read_front
+from quorate.app.tasks.stores.keys_claims import Contention, claim_by_reading, read_front
 from quorate.app.tasks.stores.keys_layout import (
     DUE,
     LISTED,
@@ -46,7 +46,7 @@ from quorate.app.tasks.stores.keys_layout import (
 )
 from quorate.app.tasks.stores.keys_moves import MOVES_MAX, MoveSupport, is_movable, move_for, read_claimed
 from quorate.app.tasks.stores.keys_reads import get_rows, list_earliest, list_keys, load_rows, read_mark
-from quorate.app.tasks.stores.keys_surveys import count_keys, count_rows, survey_lanes
+from quorate.app.tasks.stores.keys_surveys import count_rows, survey_lanes
 from quorate.app.tasks.stores.keys_writes import (
     RowWrite,
     change_rows,
@@ -85,6 +85,9 @@ class KeyTaskStore:
         self._layout: Final = layout_of(client._core.prefix)
         self._headroom: Final = Headroom(lambda: read_usage(client), self._count_open, self._count_spare)
         self._moves: Final = MoveSupport(client)
+        self._contention: Final = Contention()
+        self._latest_enqueue = 0.0
+        """Stands in for the clock when the headroom counts the rows that may be erased."""
         self._watched_ranges: set[tuple[bytes, bytes]] = set()
 
     @property
@@ -98,6 +101,7 @@ class KeyTaskStore:
         self, rows: Sequence[TaskRow], *, may_use_reserve: bool = False, fence: Fence | None = None
     ) -> list[bool]:
         """See :class:`TaskStore`."""
+        self._latest_enqueue = max((row.enqueued for row in rows), default=self._latest_enqueue)
         await self._headroom.check(is_relayed=may_use_reserve)
         guard = fence and compare(self._layout.fences + fence.name.encode(), "mod_revision", "==", fence.number)
         try:
@@ -148,7 +152,7 @@ class KeyTaskStore:
                     result = yield from commit(core, [], batch)
                 yield from read_claimed(core, result, batch, claim, stamp, claimed)
             for want in wants[len(moves) :]:
-                claimed.append((yield from claim_by_reading(core, want, stamp)))
+                claimed.append((yield from claim_by_reading(core, want, stamp, self._contention)))
         except QuorateError as error:
             if not any(write.revision for write in writes) and not any(rows for rows, _ in claimed):
                 raise
@@ -275,7 +279,9 @@ class KeyTaskStore:
         return sum(count for task in counts for state, count in task.by_state.items() if state != "failed")
 
     async def _count_spare(self) -> int:
-        return await self._run(count_keys(self._core, self._layout.times["spare_at"]))
+        folder, core = self._layout.times["spare_at"], self._core
+        end = folder + prefix_end(encode_time(self._latest_enqueue))
+        return await self._run(core.backend.count(folder, end, False, core.timeout))
 
     async def read_all(self) -> AsyncIterator[list[Stored]]:
         """See :class:`TaskStore`."""

@@ -1,13 +1,14 @@
 """Claims rows by reading them first, where the store cannot move the first keys of a range by itself.
 
 Workers that read the same rows get in each other's way. After a lost claim, a worker therefore reads further ahead, and
-takes a random part of those rows. Its next request begins at the front again, so no row is passed over for long.
+takes a random part of those rows. It returns to the front when a few claims have succeeded.
 """
 
 from __future__ import annotations
 
 import heapq
 import math
+from dataclasses import dataclass
 from typing import Final
 
 from quorate.api.core import Core
@@ -16,27 +17,39 @@ from quorate.app.tasks.row import Lane
 from quorate.app.tasks.stores.interface import Claimed, Stored, Want
 from quorate.app.tasks.stores.keys_layout import layout_of
 from quorate.app.tasks.stores.keys_reads import Entry, get_keys, list_earliest, list_keys, load_rows
-from quorate.app.tasks.stores.keys_writes import commit, has_succeeded
+from quorate.app.tasks.stores.keys_writes import commit, has_succeeded, operation_budget
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
 from quorate.errors import having_done
 from quorate.store.commands import compare, do_delete, do_put
 
-__all__ = ["claim_by_reading", "load_claimed", "read_front"]
+__all__ = ["Contention", "claim_by_reading", "load_claimed", "read_front"]
 
-SPREADS: Final = (1, 4, 8, 16, 16, 16)
-"""For each attempt, how many times the wanted rows it chooses from."""
+ATTEMPTS: Final = 6
+SPREAD: Final = 12
+"""Beside other workers, a claim chooses from this many times the rows that it wants."""
+WARY_CLAIMS: Final = 4
+"""How many claims do so after a lost one."""
 
 
-def claim_by_reading(core: Core, want: Want, stamp: bytes) -> Flow[Claimed]:
+@dataclass(slots=True)
+class Contention:
+    """What a worker remembers of its lost claims."""
+
+    wary_claims: int = 0
+
+
+def claim_by_reading(core: Core, want: Want, stamp: bytes, contention: Contention) -> Flow[Claimed]:
     """Claim as many of the wanted rows as fit into one transaction."""
     layout, service = layout_of(core.prefix), core.backend.capabilities
-    count = min(want.count, service.transaction_operations // 2)
+    operations_max, deletion_extra = operation_budget(service)
+    count = min(want.count, operations_max // (2 + deletion_extra))
     if count <= 0:
         return Claimed([], True)
-    for spread in SPREADS:
-        keys, has_more = yield from _list_first(core, want, count * spread)
+    for _ in range(ATTEMPTS):
+        keys, has_more = yield from _list_first(core, want, count * SPREAD if contention.wary_claims else count)
         if not keys:
+            contention.wary_claims = 0
             return Claimed([], has_more)
         first = count * (random_bits(32) % math.ceil(len(keys) / count))
         chosen = keys[first : first + count]
@@ -50,8 +63,10 @@ def claim_by_reading(core: Core, want: Want, stamp: bytes) -> Flow[Claimed]:
             operations += do_delete(home.key), do_put(key, value)
             values[key] = value
         if values and has_succeeded(result := (yield from commit(core, conditions, operations))):
+            contention.wary_claims = max(contention.wary_claims - 1, 0)
             homes = [(key, value, result.revision) for key, value in values.items()]
             return Claimed((yield from load_claimed(core, homes)), has_more or len(homes) < len(keys))
+        contention.wary_claims = WARY_CLAIMS
     return Claimed([], True)
 
 

@@ -26,7 +26,7 @@ from quorate.app.tasks.stores.keys_reads import get_keys, list_keys, read_mark
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
 
-__all__ = ["count_keys", "count_rows", "survey_lanes"]
+__all__ = ["count_rows", "survey_lanes"]
 
 PAGE_KEYS: Final = 128
 """A page of this many keys costs about as much as another request."""
@@ -64,7 +64,7 @@ def _order_of(lane: Lane) -> tuple[int, str, str]:
     return -lane.priority, lane.group, lane.task
 
 
-def count_keys(core: Core, prefix: bytes) -> Flow[int]:
+def _count_keys(core: Core, prefix: bytes) -> Flow[int]:
     """Count the keys with a complete prefix."""
     return core.backend.count(prefix, prefix_end(prefix), False, core.timeout)
 
@@ -93,7 +93,7 @@ def count_rows(core: Core, now: float, with_ended: bool) -> Flow[dict[str, Count
             waiting_tasks.add(task)
             dues[task] += [decode_time(entry) for entry in entries if entry[TIME_BYTES:] not in executing[task]][:1]
         elif state is not None and (with_ended or state not in ("completed", "canceled")):
-            counts[task][state] = len(entries) if is_whole else (yield from count_keys(core, folder))
+            counts[task][state] = len(entries) if is_whole else (yield from _count_keys(core, folder))
             if state in DUE and (due := decode_time(entries[0])) <= now:
                 end = prefix_end(encode_time(now))
                 ripe = sum(entry < end for entry in entries)
@@ -102,7 +102,7 @@ def count_rows(core: Core, now: float, with_ended: bool) -> Flow[dict[str, Count
                 counts[task].update({state: -ripe, "waiting": ripe})
                 dues[task].append(due)
     for task in waiting_tasks:
-        counts[task]["waiting"] += yield from count_keys(core, b"%b%b/" % (layout.waiting, task))
+        counts[task]["waiting"] += yield from _count_keys(core, b"%b%b/" % (layout.waiting, task))
         counts[task]["executing"] = len(executing[task])
     return {
         task_of(task): Counts(dict(+states), min(dues[task], default=None), recent[task])

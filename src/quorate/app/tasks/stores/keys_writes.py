@@ -40,6 +40,7 @@ __all__ = [
     "group_writes",
     "has_succeeded",
     "insert_rows",
+    "operation_budget",
     "writes_for",
 ]
 
@@ -47,6 +48,8 @@ INLINE_INPUT_BYTES_MAX: Final = 2048
 """A larger input has a key of its own, so that a claim or an outcome does not write it again."""
 KEYS_BYTES_MAX: Final = 4096
 """An allowance for the keys of one row in the size of a transaction."""
+CONSUL_OPERATIONS: Final = 60
+"""Consul allows 64 operations. Its capabilities promise 20, because a key of a session may take three."""
 
 _SUCCEEDED: Final = int(ResultFlag.SUCCEEDED)
 
@@ -56,8 +59,8 @@ class RowWrite:
     """The operations that replace the row ``old``, which is at ``home``, by ``new``. Either row may be None."""
 
     __slots__ = (
-        "guarded_key", "guarded_revision", "home_key", "input_key", "input_put", "operations", "revision", "signals",
-        "size", "token",
+        "deletions", "guarded_key", "guarded_revision", "home_key", "input_key", "input_put", "operations", "revision",
+        "signals", "size", "token",
     )  # fmt: skip
 
     def __init__(self, layout: KeyLayout, old: TaskRow | None, home: Home | None, new: TaskRow | None) -> None:
@@ -74,10 +77,10 @@ class RowWrite:
         self.size = 0
         old_keys, old_wake_key = ([], None) if old is None else layout.index_keys(old)
         if self.token and (new is None or old is None or new.input != old.input):
-            self.operations.append(do_delete(layout.input_key(row.task, self.token)))
+            old_keys.append(layout.input_key(row.task, self.token))
             self.token = b""
         if new is None:
-            self.operations.append(do_delete(id_key))
+            old_keys.append(id_key)
         else:
             self._put_row(layout, id_key, new)
             new_keys, wake_key = layout.index_keys(new)
@@ -91,6 +94,7 @@ class RowWrite:
         if self.guarded_key not in (id_key, self.home_key):
             old_keys.append(self.guarded_key)
         self.operations += map(do_delete, old_keys)
+        self.deletions = len(old_keys)
 
     def _put_row(self, layout: KeyLayout, id_key: bytes, row: TaskRow) -> None:
         if len(row.input) <= INLINE_INPUT_BYTES_MAX:
@@ -163,14 +167,20 @@ def writes_for(layout: KeyLayout, changes: Sequence[Change]) -> list[RowWrite]:
     return [RowWrite(layout, row, cast("Home", home), new) for (row, home), new in changes]
 
 
+def operation_budget(service: Capabilities) -> tuple[int, int]:
+    """Return how many operations a transaction of rows may have, and how many more than one a deletion takes."""
+    return (CONSUL_OPERATIONS, 1) if service.service == "consul" else (service.transaction_operations, 0)
+
+
 def group_writes(service: Capabilities, writes: Sequence[RowWrite], spare_operations: int) -> Iterator[list[RowWrite]]:
     """Yield the writes of each transaction, which has room for some more operations."""
     group: list[RowWrite] = []
     signals: set[bytes] = set()
     count = size = 0
-    count_max, size_max = service.transaction_operations - spare_operations, service.value_max // 4
+    count_max, deletion_extra = operation_budget(service)
+    count_max, size_max = count_max - spare_operations, service.value_max // 4
     for write in writes:
-        own_count = len(write.operations) + bool(write.input_put)
+        own_count = len(write.operations) + bool(write.input_put) + deletion_extra * write.deletions
         signals.update(write.signals)
         if group and (count + own_count + len(signals) > count_max or size + write.size > size_max):
             yield group
