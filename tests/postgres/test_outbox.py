@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import sqlalchemy
@@ -10,9 +11,11 @@ from alembic.migration import MigrationContext
 
 from app.support.apps.outbox_app import create_shop
 from app.support.event_loop import in_event_loop
+from app.support.fault_rig import until
 from postgres.teams import TEAMS, empty_database, open_team
 from quorate import ConfigError, InvalidArgument, LimitExceeded
 from quorate.app.database import rows
+from quorate.app.database.drivers import pool_of
 from quorate.testing import run_app
 
 COUNT = "SELECT count(*) FROM quorate_outbox"
@@ -52,6 +55,47 @@ async def test_rows_take_effect_if_and_only_if_they_commit(name, request):
             table = rows.OutboxTable("shop/db", team.dialect)
             assert (await rig.running.databases.run("db", table.measure(0.0))) == {}
             assert await rig.running.databases.run("db", table.by_receiver("Account", b"a\0", 1)) == []
+
+
+@pytest.mark.parametrize("name", [name for name in TEAMS if "pgbouncer" not in name and "session" not in name])
+@in_event_loop
+async def test_look_ahead_finds_the_urgent_starts_that_are_first_for_their_runs(name, request):
+    shop = create_shop()
+    priorities = {"a": None, "b": -5, "c": 1, "d": 1_000_000_000, "e": -1_000_000_000}
+    async with open_team(name, request.getfixturevalue) as team:
+        async with team.transaction() as transaction:
+            for id, priority in [*priorities.items(), ("e", 9)]:
+                await transaction.send(shop.database, shop.double.at(id, priority=priority).start, 1)
+        pool, table = pool_of(team.pool, "db"), rows.OutboxTable("shop/db", team.dialect)
+
+        def run(script):
+            return pool.run(table.confirmed(script), pool.transaction(), thread)
+
+        with ThreadPoolExecutor(1) as thread:
+            urgent = await run(table.urgent("double", 1, 100, -5, 10))
+            assert [(row.receiver, row.priority) for row in urgent] == [(b"d", 10**9), (b"c", 1), (b"a", 0)]
+            assert [row.receiver for row in await run(table.urgent("double", 2, 2, 0, 10))] == [b"c"]
+            assert [await run(table.number_after("double", 2, count)) for count in (2, 5)] == [4, None]
+            thread.submit(pool.release)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["asyncpg on postgres", "alchemy on sqlite"])
+@in_event_loop
+async def test_urgent_task_does_not_wait_behind_8000_others(name, request):
+    shop, notes = create_shop(), []
+
+    @shop.app.task(queue=shop.app.queue("notes", concurrency=8))
+    async def note(text: str) -> None:
+        notes.append(text)
+
+    async with open_team(name, request.getfixturevalue) as team, run_app(shop.app, provide={"db": team.pool}):
+        async with team.transaction() as transaction:
+            for _ in range(8000):
+                await transaction.send(shop.database, note.start, "burst")
+            await transaction.send(shop.database, note.at(priority=1).start, "urgent")
+        await until(lambda: len(notes), 8001)
+    assert notes.index("urgent") < 256
 
 
 @pytest.mark.parametrize("name", [name for name in TEAMS if "pgbouncer" not in name])

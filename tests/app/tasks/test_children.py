@@ -271,7 +271,7 @@ async def test_worker_keeps_nothing_for_a_program_whose_exit_code_nobody_collect
     monkeypatch.setattr(process_groups, "EMPTY_POLL_SECONDS", 0.01)
     async with running(code) as worker:
         program = int(await code.evaluate.execute("start_program()"))
-        groups = worker.queues._processes._former_groups
+        groups = worker.tasks._processes._former_groups
         assert groups
         os.kill(program, signal.SIGKILL)
         await until(lambda: not groups)
