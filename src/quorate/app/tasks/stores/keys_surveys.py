@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections import Counter, defaultdict
 from collections.abc import Collection
-from typing import Final
+from typing import TYPE_CHECKING, Final, cast
 
 from quorate.api.core import Core
 from quorate.app.tasks.row import Lane, State
@@ -26,11 +26,15 @@ from quorate.app.tasks.stores.keys_reads import get_keys, list_keys, read_mark
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
 
+if TYPE_CHECKING:
+    from quorate.backends.backend import ServiceBackend
+
 __all__ = ["count_rows", "survey_lanes"]
 
 PAGE_KEYS: Final = 128
 """A page of this many keys costs about as much as another request."""
 
+_HISTORY: Final = LISTED["completed"] + LISTED["canceled"]
 _OPEN: Final = LISTED["queued"] + LISTED["running"]
 _COUNTED: Final[dict[bytes, State]] = {
     DUE["delayed"]: "delayed", DUE["retrying"]: "retrying", LISTED["stuck"][0]: "stuck", LISTED["failed"][0]: "failed",
@@ -80,7 +84,9 @@ def count_rows(core: Core, now: float, with_ended: bool) -> Flow[dict[str, Count
     waiting_tasks, recent = set(), Counter[bytes]()
     # The first row that is not executing is among the first keys of its kind.
     page_keys = PAGE_KEYS + max(map(len, executing.values()), default=0)
-    for folder, entries, is_whole in (yield from _read_index_heads(core, page_keys)):
+    is_consul = core.backend.capabilities.service == "consul"
+    reading = _read_index_of_consul(core, with_ended) if is_consul else _read_index_heads(core, page_keys)
+    for folder, entries, is_whole in (yield from reading):
         task, _, kind = folder[len(layout.index) :].partition(b"/")
         state = _COUNTED.get(kind)
         if kind in _OPEN:
@@ -92,7 +98,7 @@ def count_rows(core: Core, now: float, with_ended: bool) -> Flow[dict[str, Count
         if kind in (PLAIN, DUE["waiting"]):
             waiting_tasks.add(task)
             dues[task] += [decode_time(entry) for entry in entries if entry[TIME_BYTES:] not in executing[task]][:1]
-        elif state is not None and (with_ended or state not in ("completed", "canceled")):
+        elif state is not None and (with_ended or kind not in _HISTORY):
             counts[task][state] = len(entries) if is_whole else (yield from _count_keys(core, folder))
             if state in DUE and (due := decode_time(entries[0])) <= now:
                 end = prefix_end(encode_time(now))
@@ -108,6 +114,17 @@ def count_rows(core: Core, now: float, with_ended: bool) -> Flow[dict[str, Count
         task_of(task): Counts(dict(+states), min(dues[task], default=None), recent[task])
         for task, states in counts.items()
     }
+
+
+def _read_index_of_consul(core: Core, with_ended: bool) -> Flow[list[tuple[bytes, list[bytes], bool]]]:
+    """Like :func:`_read_index_heads`. Consul would list the whole index for each page; this lists each folder once."""
+    backend, folders = cast("ServiceBackend", core.backend), []
+    for task in (yield from backend.list_keys(layout_of(core.prefix).index, b"/", core.timeout)).keys:
+        for folder in (yield from backend.list_keys(task, b"/", core.timeout)).keys:
+            if with_ended or folder[len(task) :] not in _HISTORY:
+                keys = (yield from backend.list_keys(folder, b"", core.timeout)).keys
+                folders.append((folder, [key[len(folder) :] for key in keys], True))
+    return [folder for folder in folders if folder[1]]
 
 
 def _read_index_heads(core: Core, limit: int) -> Flow[list[tuple[bytes, list[bytes], bool]]]:
