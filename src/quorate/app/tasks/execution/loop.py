@@ -47,7 +47,7 @@ class ExecutionLoop:
         self._numbers = itertools.count(1)
         self._check_at = math.inf
         """When to compare the rows that have this worker's claim with its attempts."""
-        self._doubted_at = -math.inf
+        self._doubted_at, self._checked_at = -math.inf, 0.0
         self._alarm: asyncio.TimerHandle | None = None
         self._repeats = Repeats()
 
@@ -148,11 +148,23 @@ class ExecutionLoop:
     # What the store has, and this worker does not know
 
     def check_soon(self) -> None:
-        """Compare the claims with the attempts in the next turn, as after a lost session."""
-        self._check_at = 0.0
+        """Compare the claims with the attempts from the next turn on, as after a lost session."""
+        self._check_at = self._doubted_at = time.monotonic()
         self._wake.set()
 
     async def _check_claims(self) -> None:
+        doubt_seconds = time.monotonic() - self._doubted_at
+        if doubt_seconds < DOUBT_SECONDS or self._checked_at < self._doubted_at:
+            began = time.monotonic()
+            await self._compare_all_claims()
+            self._checked_at = began
+            self._check_later(min(max(doubt_seconds, RETRY_SECONDS), CHECK_SECONDS))
+        else:
+            for execution in self._executor.attempts.values():
+                self._completer.doubt(execution)
+            self._check_later(CHECK_SECONDS if self._executor.running else math.inf)
+
+    async def _compare_all_claims(self) -> None:
         executor, engine = self._executor, self._engine
         worker = engine.table.workers.get(engine.worker_name())
         rows = {stored.row.key: stored for stored in await self._store.find_executing(engine.worker_name())}
@@ -164,11 +176,6 @@ class ExecutionLoop:
             is_own = claim.process == engine.process if engine.process else worker and claim.joined == worker.joined
             if is_own and key not in executor.attempts and stored.row.task in executor.codes:
                 executor.give_back(stored)
-        doubt_seconds = time.monotonic() - self._doubted_at
-        if doubt_seconds < DOUBT_SECONDS:
-            self._check_later(min(max(doubt_seconds, RETRY_SECONDS), CHECK_SECONDS))
-        else:
-            self._check_later(CHECK_SECONDS if executor.running else math.inf)
 
     def _check_later(self, seconds: float) -> None:
         self._check_at = time.monotonic() + seconds
