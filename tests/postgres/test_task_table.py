@@ -108,6 +108,7 @@ async def run_some_tasks(store, numbers):
     """Make each request that a busy worker makes."""
     await store.insert([new_row(f"new{next(numbers)}", enqueued=NOW - 1) for _ in range(8)])
     await store.survey(["work", "idle"], None, 9)
+    assert await store.peek([Lane(0, "", "idle"), Lane(0, "", "work")], 2) == [[], [NOW - 1] * 2]
     want = Want(0, "", ("work", "idle"), 8)
     ((rows, _),) = (await store.exchange([], [want], new_claim(), {"work": b"turn"})).claimed
     assert len(await store.get([one.row.key for one in rows])) == len(await store.find_executing("w1")) == 8

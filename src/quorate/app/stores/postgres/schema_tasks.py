@@ -364,6 +364,17 @@ BEGIN
     END LOOP;
 END $$;
 
+CREATE FUNCTION {{schema}}.quorate_peek_tasks(
+    _app integer, _cluster text, _tasks text[], _lows bytea[], _highs bytea[], _limit bigint
+) RETURNS TABLE (number bigint, dues float8[]) {{settings}} AS $$
+BEGIN
+    PERFORM {{schema}}.quorate_check(_app, _cluster);
+    RETURN QUERY SELECT r.n, ARRAY(
+        SELECT t.due FROM {{schema}}.quorate_tasks t
+        WHERE t.app = _app AND t.task = r.task AND t.place >= r.low AND t.place < r.high ORDER BY t.place LIMIT _limit
+    ) FROM unnest(_tasks, _lows, _highs) WITH ORDINALITY r (task, low, high, n);
+END $$;
+
 CREATE FUNCTION {{schema}}.quorate_due_tasks(
     _app integer, _cluster text, _index text, _low float8, _until float8, _limit bigint
 ) RETURNS TABLE ({_STORED}, at float8, steps bigint) {{settings}} AS $$

@@ -66,12 +66,16 @@ class Floors:
         self.last_written: Final[dict[Range, bytes]] = {}
         """A recent position in each range. It serves as the floor if a scan finds no live entry at all."""
 
-    def begin_scan(self, range: Range) -> bytes | None:
+    def position_of(self, range: Range) -> bytes | None:
         """Return the position at which a scan begins, or None for the start of the range."""
-        if (floor := self._floors.get(range)) is None:
-            return None
-        floor.lowered_to = None
-        return floor.position if time.monotonic() < floor.expires else None
+        floor = self._floors.get(range)
+        return floor.position if floor is not None and time.monotonic() < floor.expires else None
+
+    def begin_scan(self, range: Range) -> bytes | None:
+        """Like :meth:`position_of`, for a scan whose result goes to :meth:`end_scan`."""
+        if (floor := self._floors.get(range)) is not None:
+            floor.lowered_to = None
+        return self.position_of(range)
 
     def end_scan(self, range: Range, begin: bytes | None, first: bytes | None, steps: int) -> None:
         """Note the first live position that a scan from ``begin`` has found, if any, and the steps that it took."""

@@ -22,7 +22,7 @@ from quorate.app.core.records.runs import Status
 from quorate.app.stores.postgres.catalog import Catalog, Registration
 from quorate.app.stores.postgres.continuity import Continuity, Procedure
 from quorate.app.stores.postgres.store import PostgresStore
-from quorate.app.tasks.row import RowKey, State, TaskClaim, TaskRow, decode_row
+from quorate.app.tasks.row import Lane, RowKey, State, TaskClaim, TaskRow, decode_row
 from quorate.app.tasks.stores.interface import (
     RECENT_SECONDS,
     Change,
@@ -244,6 +244,17 @@ class PostgresTaskStore:
                 turns[task] = turn
         lanes = [decode_lane(task, prefix) for prefix, task in sorted(prefixes)[:limit]]
         return Survey(lanes, len(prefixes) <= limit, turns, mark)
+
+    async def peek(self, lanes: Sequence[Lane], count: int) -> list[list[float]]:
+        """See :class:`TaskStore`."""
+        results: list[list[float]] = [[] for _ in lanes]
+        if ranges := [(lane.task, lane_prefix(lane.priority, lane.group)) for lane in lanes]:
+            tasks, prefixes = zip(*ranges, strict=True)
+            lows = [self._floors.position_of(range) or range[1] for range in ranges]
+            highs = list(map(end_of_lane, prefixes))
+            for number, dues in await self._select("peek_tasks", tasks, lows, highs, count, is_hint=True):
+                results[number - 1] = dues
+        return results
 
     async def wait_for_rows(self, tasks: Collection[str], since: Mark) -> News:
         """See :class:`TaskStore`."""
