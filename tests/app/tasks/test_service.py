@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 from collections import Counter
 
 import pytest
@@ -10,11 +11,17 @@ import quorate.aio
 import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, Gate, Link, until
+from app.workflows.test_stores import SmallStore
+from quorate.app.stores.cluster import ClusterStore
 from quorate.app.tasks.parents import ParentMail
 from quorate.app.tasks.service import component
 from quorate.app.tasks.service.server import TaskService
 from quorate.errors import ConfigError, InvalidArgument, NoSuchRun, Rejected, RequestTimeout
 from quorate.testing import replay, run_app
+
+
+def store_under_test():
+    return os.environ.get("QUORATE_APP_STORE", "cluster")
 
 
 class Shop:
@@ -89,7 +96,7 @@ async def test_start_that_is_repeated_after_the_end_of_its_run_starts_nothing(st
         return shop.status("a")
 
     lost = lose_first_answer(monkeypatch, ("start", "follow"), lambda: until(status, end))
-    async with run_app(shop.app, workers=2) as rig:
+    async with run_app(shop.app, workers=2, store=store_under_test()) as rig:
         result = await shop.starters[starter]("a")
         await until(lambda: len(lost), 1)
         await rig.clock.advance(60)
@@ -112,7 +119,7 @@ async def test_worker_that_freezes_before_its_insert_starts_no_second_run(starte
         return await insert(service, incoming, row)
 
     monkeypatch.setattr(TaskService, "_insert", freeze_once)
-    async with run_app(shop.app, workers=2) as rig:
+    async with run_app(shop.app, workers=2, store=store_under_test()) as rig:
         await shop.starters[starter]("a")
         await rig.clock.advance(600)
         assert (shop.runs, await shop.status("a")) == ({"a": 1}, "erased")
@@ -172,7 +179,7 @@ async def test_late_copy_of_a_failure_does_not_reach_a_resumed_parent(monkeypatc
         return send(*arguments)
 
     monkeypatch.setattr(ParentMail, "send", note)
-    async with run_app(shop.app, workers=2):
+    async with run_app(shop.app, workers=2, store=store_under_test()):
         with pytest.raises(q.StepFailed):
             await shop.starters["parent"]("a")
         shop.gate, parent = Gate(), shop.Checkout.at("a", timeout=PATIENCE)
@@ -190,7 +197,7 @@ async def test_run_stays_until_its_parent_has_the_outcome(monkeypatch):
     async def refuse(*arguments):
         raise Rejected("the worker has died")
 
-    async with run_app(shop.app, workers=2) as rig:
+    async with run_app(shop.app, workers=2, store=store_under_test()) as rig:
         with monkeypatch.context() as patch:
             patch.setattr(ParentMail, "send", refuse)
             await shop.Checkout.at("a", timeout=PATIENCE).start("a")
@@ -327,3 +334,14 @@ def test_task_has_no_slots():
     for declare in app.task, lambda **options: app.queue("pdf", **options):
         with pytest.raises(ConfigError, match="no option slots="):
             declare(slots=8)
+
+
+@in_event_loop
+async def test_task_beside_a_store_of_the_user_is_like_any_other():
+    shop = Shop()
+    async with quorate.aio.local() as client:
+        store = SmallStore(ClusterStore(client.namespace(".quorate/app/shop/")))
+        async with shop.app.run(client, store=store, ttl=PATIENCE):
+            assert await shop.starters["parent"]("a") == "billed a"
+            await shop.bill.at("b", after=3600).aenqueue("b")
+            assert [run.id async for run in shop.app.runs(shop.bill, stage="delayed")] == ["b"]

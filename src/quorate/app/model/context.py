@@ -32,7 +32,7 @@ TRACE_BYTES_MAX: Final = 16384
 
 
 @dataclass(slots=True)
-class Waits:
+class ResultWaits:
     """What an attempt does while it waits for the result of a run."""
 
     lending_place: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
@@ -52,7 +52,7 @@ class Runtime:
     search: Callable[[Any, Any], Awaitable[Any]]
     """Sends a request of ``model/search.py`` to a worker, and returns the answer as the given type."""
     outages: OutageDetector = field(default_factory=OutageDetector)
-    waits: Waits = field(default_factory=Waits)
+    waits: ResultWaits = field(default_factory=ResultWaits)
 
 
 @contextlib.contextmanager

@@ -30,7 +30,7 @@ from quorate.app.tasks.editor import RowEditor
 from quorate.app.tasks.new_rows import check_same_input, new_row
 from quorate.app.tasks.parents import ParentMail
 from quorate.app.tasks.row import ParentRun, RowKey, TaskRow
-from quorate.app.tasks.service.requests import Effect, Request
+from quorate.app.tasks.service.requests import Effect, RowRequest
 from quorate.app.tasks.service.waiting import EndWaiters
 from quorate.app.workflows.journal.output_log import OutputPage
 from quorate.app.workflows.journal.records import (
@@ -82,7 +82,7 @@ class TaskRuns(Component[str]):
     """Like the internal methods of workflows, these are not shown to middleware and observers."""
     _parts: ServiceParts = None  # type: ignore[assignment]
     _incoming: Incoming = None  # type: ignore[assignment]
-    _request: Request = None  # type: ignore[assignment]
+    _request: RowRequest = None  # type: ignore[assignment]
     """Set if the method changes the run."""
     _started: TaskRow | None = None
     """The run that a start has created or found, unless a newer one has replaced it."""

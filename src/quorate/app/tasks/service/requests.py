@@ -27,7 +27,7 @@ from quorate.app.tasks.row import Receipt, RowKey, TaskRow
 from quorate.app.tasks.stores.interface import Change
 from quorate.errors import LimitExceeded, Moved
 
-__all__ = ["Effect", "Request"]
+__all__ = ["Effect", "RowRequest"]
 
 RETRY_MARGIN_SECONDS: Final = 40.0
 """A caller extends its default timeout while it waits for a worker, but by less than this."""
@@ -46,7 +46,7 @@ class Effect(NamedTuple):
 
 
 @final
-class Request:
+class RowRequest:
     """One copy of an idempotent call or of a message. ``now`` is the time of the app's clock."""
 
     __slots__ = ("_editor", "_incoming", "_insert", "_key", "id", "now")

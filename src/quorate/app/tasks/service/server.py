@@ -28,7 +28,7 @@ from quorate.app.stores.batcher import Batcher
 from quorate.app.tasks import view
 from quorate.app.tasks.row import RowKey, TaskRow
 from quorate.app.tasks.service.component import AnotherInput, ServiceParts, TaskRuns
-from quorate.app.tasks.service.requests import Request
+from quorate.app.tasks.service.requests import RowRequest
 from quorate.app.tasks.service.waiting import Watch
 from quorate.errors import CallFailed, Moved, Overloaded, QuorateError, RequestTimeout
 
@@ -104,7 +104,7 @@ class TaskService:
             return DECLINED
         if incoming.is_transaction:
             now, editor = self._parts.now(), self._parts.editor
-            run._request = Request(incoming, run._row_key, now, editor, functools.partial(self._insert, incoming))
+            run._request = RowRequest(incoming, run._row_key, now, editor, functools.partial(self._insert, incoming))
             if incoming.kind == "message":
                 await _refusing(self._check_sender(incoming))
             if incoming._is_skipped if type(incoming) is IncomingMessage else incoming.extra.skip:

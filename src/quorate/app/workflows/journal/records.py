@@ -212,7 +212,7 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class RelayedOptions(StartOptions, frozen=True):
-    """The options of a start that comes from a row of ``enqueue`` or of an outbox.
+    """The options of a start that comes from a row of an outbox.
 
     ``enqueued`` is when the row was stored, and ``row`` is the value for ``RunRecord.row``. The run's owner creates
     this object, and never sends it to another process.
