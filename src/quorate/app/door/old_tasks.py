@@ -151,7 +151,7 @@ def _ended(
         entry = entry or JournalEntry("step", program.task_step.name, record.started, generation=record.generation)
         entry = replace(entry, value=end.value, ended=entry.ended or record.ended)
     row = replace(row, entry=entry, error=error, cancel=_cause_of_cancel(record), reason=record.reason)
-    return transitions._end(row, state, record.ended, retentions, line=record.line)
+    return transitions.end(row, state, record.ended, retentions, line=record.line)
 
 
 def _opened(row: TaskRow, record: _RecordOfTask, now: float, retentions: Retentions) -> TaskRow:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from quorate.app.tasks import remnants
-from quorate.app.tasks.intake.staging import MOVER, StagedStore, _refused
+from quorate.app.tasks.intake.staging import MOVER, StagedStore, refused_copy
 from quorate.app.tasks.new_rows import check_same_input, start_arguments
 from quorate.app.tasks.row import TaskRow
 from quorate.app.tasks.stores.interface import Change, Fence, TaskStore
@@ -39,7 +39,7 @@ async def place_rows(
                 continue
             old, is_same = stored.row, _is_same_start(row, stored.row)
             if not (is_same or old.is_erased or row.is_erased) and _has_other_input(row, old, programs.get(row.task)):
-                await store.insert([_refused(old if has_precedence else row)], may_use_reserve=True, fence=fence)
+                await store.insert([refused_copy(old if has_precedence else row)], may_use_reserve=True, fence=fence)
             new = _choose_successor(row, old, is_same, has_precedence)
             if new is not None and (await store.exchange([Change(stored, new)])).revisions[0] is None:
                 rows.append(row)

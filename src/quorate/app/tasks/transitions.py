@@ -16,7 +16,8 @@ from quorate.app.tasks.row import CancelCause, PastAttempt, State, TaskRow
 from quorate.errors import InvalidArgument, RunEnded
 
 __all__ = [
-    "cancel", "end_attempt", "follow_time", "give_back", "lose", "resume", "retry_stuck", "terminate", "with_deadline",
+    "cancel", "end", "end_attempt", "follow_time", "give_back", "lose", "resume", "retry_stuck", "terminate",
+    "with_deadline",
 ]  # fmt: skip
 
 REPAIRS_KEPT_MAX: Final = 20
@@ -39,7 +40,7 @@ def end_attempt(
     """Store what an attempt has left: an outcome, the time of a retry, or the reason and line of a ``fault``."""
     row = with_deadline(row, now)
     if entry.value and fault is None and (not row.cancel or entry.mark is not None):
-        return _end(row, "completed", now, retentions, entry=entry)  # a committed transaction wins over a cancel
+        return end(row, "completed", now, retentions, entry=entry)  # a committed transaction wins over a cancel
     if row.cancel and not _may_have_committed(entry):
         return _end_canceled(replace(row, entry=entry), now, retentions)
     if fault is not None:
@@ -47,7 +48,7 @@ def end_attempt(
         return replace(row, state="stuck", claim=None, entry=entry, reason=fault[0], line=fault[1])
     if entry.ended is not None and (error := entry.error) is not None:
         error = replace(error, position=1) if error.kind == "StepFailed" else error
-        return _end(row, "failed", now, retentions, entry=entry, error=error, reason=error.message, line=entry.line)
+        return end(row, "failed", now, retentions, entry=entry, error=error, reason=error.message, line=entry.line)
     if entry.until is None:
         return replace(row, state="waiting", claim=None, entry=entry)
     state: State = "waiting" if entry.until <= now else "retrying"
@@ -95,7 +96,7 @@ def terminate(row: TaskRow, now: float, retentions: Retentions) -> TaskRow:
     if row.ended is not None:
         raise _ended(row)
     error = Error("Canceled", f"{_name(row)} was ended by an operator")
-    return _end(_with_lost_attempt(row), "canceled", now, retentions, error=error, reason=error.message, line="")
+    return end(_with_lost_attempt(row), "canceled", now, retentions, error=error, reason=error.message, line="")
 
 
 def retry_stuck(row: TaskRow, now: float, retentions: Retentions) -> TaskRow:
@@ -158,10 +159,11 @@ def _may_have_committed(entry: JournalEntry | None) -> bool:
 def _end_canceled(row: TaskRow, now: float, retentions: Retentions) -> TaskRow:
     cause = " because its deadline has passed" if row.cancel == "deadline" else ""
     error = Error("Canceled", f"{_name(row)} was canceled{cause}")
-    return _end(row, "canceled", now, retentions, error=error, reason=error.message, line="")
+    return end(row, "canceled", now, retentions, error=error, reason=error.message, line="")
 
 
-def _end(row: TaskRow, state: State, now: float, retentions: Retentions, **fields: Any) -> TaskRow:
+def end(row: TaskRow, state: State, now: float, retentions: Retentions, **fields: Any) -> TaskRow:
+    """End a row with a state and further ``fields``, and set the times of its erasure."""
     seconds, spare_seconds = retentions.retention, retentions.min_retention
     if state == "failed":
         seconds, spare_seconds = retentions.failed_retention, None

@@ -27,7 +27,7 @@ from quorate.app.tasks.row import RowKey, State, TaskClaim, TaskRow
 from quorate.app.tasks.stores.interface import Change, Counts, Exchanged, Fence, Stored, TaskStore, Want
 from quorate.errors import Moved
 
-__all__ = ["FENCE", "MOVER", "StagedStore"]
+__all__ = ["FENCE", "MOVER", "StagedStore", "refused_copy"]
 
 FENCE: Final = "staging"
 MOVER: Final = TaskClaim(":mover", 0, "", 0, 0.0)
@@ -198,7 +198,7 @@ class StagedStore:
                 is_replaced = (await self.table.exchange([change])).revisions[0] is not None
                 (inserted if is_replaced else remaining).append(new if is_replaced else row)
             elif self._is_rival(row, stored.row):
-                remaining.append(refused := _refused(row))
+                remaining.append(refused := refused_copy(row))
                 _log.error("%s; they are kept as the failed run %r", refused.reason, refused.id)
         return remaining
 
@@ -218,7 +218,7 @@ def _shown(staged: Stored) -> Stored:
     return Stored(_unclaimed(staged.row), _StagedRevision(staged))
 
 
-def _refused(row: TaskRow) -> TaskRow:
+def refused_copy(row: TaskRow) -> TaskRow:
     """Return a failed run under a new id, which an operator can look at, and resume from its first step."""
     reason = f"{row.task} {row.id!r} was enqueued again with other arguments, which have not been run"
     return replace(
