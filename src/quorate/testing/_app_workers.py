@@ -219,6 +219,7 @@ async def kill_worker(worker: Running) -> None:
     if worker.tasks is not None:
         worker.tasks.close()
     if worker.engine is not None:
+        worker.engine.waits_for_attempts = False
         worker.engine.detached.forget_all()
     try:
         if membership._process is not None:
