@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import time
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -82,14 +83,22 @@ def processor_seconds(pid: int) -> float:
 
 def database_seconds(server: PostgresServer) -> float:
     """Return the processor time of all processes of PostgreSQL, those that have ended included."""
-    first = int((server.directory / "data/postmaster.pid").read_text().split()[0])
-    ticks = 0
+    return family_seconds(int((server.directory / "data/postmaster.pid").read_text().split()[0]))
+
+
+def family_seconds(pid: int = 0) -> float:
+    """Return the processor time of a process, by default this one, and of its descendants, ended ones included."""
+    children, ticks = defaultdict[int, list[int]](list), Counter[int]()
     for path in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError):
-            fields = path.read_text().rpartition(")")[2].split()
-            if first in (int(path.parent.name), int(fields[1])):
-                ticks += sum(map(int, fields[11:15]))
-    return ticks / os.sysconf("SC_CLK_TCK")
+            fields, member = path.read_text().rpartition(")")[2].split(), int(path.parent.name)
+            children[int(fields[1])].append(member)
+            ticks[member] = sum(map(int, fields[11:15]))
+
+    def count_ticks(parent: int) -> int:
+        return ticks[parent] + sum(map(count_ticks, children[parent]))
+
+    return count_ticks(pid or os.getpid()) / os.sysconf("SC_CLK_TCK")
 
 
 def resident_bytes(pid: int) -> int:

@@ -119,7 +119,7 @@ async def measure(server: PostgresServer, tasks: int, rows: int) -> list[list[st
                     "generate_series(2, $1) n WHERE component = 'render'",
                     rows,
                 )
-            # No worker may execute these tasks, but this one stores their runs, so its relay moves them to their queue.
+            # No worker may execute these tasks, but this one moves them from the outbox to their queue.
             beside = f"while {rows:,} rows of another task move to their queue"
             results.append([f"commit → first line, busy, {beside}", await latency(pool, 100, 0.01)])
             results.append(["more memory meanwhile", f"{(resident_bytes(os.getpid()) - memory) / 1e6:.1f} MB"])

@@ -12,16 +12,13 @@ import sys
 
 from common.output import machine, table
 from common.processes import resident_bytes
-from components.task_life import COUNTED_TASKS, TASK_FOLDERS, Deployment
+from components.task_life import COUNTED_TASKS, TASK_KEYS, Deployment
 from quorate.testing import PostgresServer, ProcessCluster
 
 RETENTIONS = {"an hour": 3600, "a day": 86_400, "a week": 7 * 86_400}
 CASES = [(1, "a week"), (5, "a week"), (10, "a day"), (100, "an hour"), (100, "a day"), (1000, "an hour")]
 ROUNDS = 4
-SIZE = """
-SELECT sum(pg_total_relation_size(oid)) FROM pg_class
-WHERE relname IN ('quorate_heads', 'quorate_entries', 'quorate_indexed')
-"""
+SIZE = "SELECT sum(pg_total_relation_size(oid)) FROM pg_class WHERE relname = 'quorate_tasks'"
 
 
 def measure_node(count: int) -> tuple[float, float]:
@@ -30,7 +27,7 @@ def measure_node(count: int) -> tuple[float, float]:
         with contextlib.ExitStack() as stack:
             build = Deployment(stack, sys.executable, cluster.url)
             build.complete("kept", COUNTED_TASKS)
-            rows = [row for folder in TASK_FOLDERS for row in build.client.range(prefix=folder + b"kept/")]
+            rows = [row for row in build.client.range(prefix=TASK_KEYS) if b"kept/" in row.key]
         client, copies, sizes = cluster.client(), count // COUNTED_TASKS, []
         for first in (0, copies):
             for number in range(first, first + copies):

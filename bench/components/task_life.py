@@ -1,14 +1,12 @@
 """What an enqueued task costs from `enqueue` to its erasure, and how long it waits behind a burst.
 
     writes   commits and row writes of a single task, as a watch on the node sees them
-    cost     the workers' processor time, until the last key of the tasks is gone
+    cost     the worker's processor time, until the last key of the tasks is gone
     keys     the keys that a completed task keeps
     wal      PostgreSQL's WAL until a task's end
     burst    the wait of an urgent task and of a small tenant's, after `enqueue_many`
-    cancel   `cancel()` right after `enqueue`
 
-Each task has 200 bytes of arguments. One worker owns its run, and another executes it. With --before, the two builds
-take turns. Quorate 0.6 releases a task's receipt after five minutes; here it does so before the erasure.
+Each task has 200 bytes of arguments. With --before, the two builds take turns. Both must store tasks as rows.
 """
 
 from __future__ import annotations
@@ -18,7 +16,6 @@ import contextlib
 import os
 import statistics
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -30,31 +27,24 @@ from common.pythons import comparable_python
 from quorate.testing import PostgresServer, ProcessCluster
 
 PATIENCE = 120.0
-RELEASE_SECONDS = 0.5
-USUAL_RELEASE_SECONDS = 300.0
-RECENT_SECONDS = 20
 COUNTED_TASKS = 200
-CANCELS = 50
-BURST_BEFORE_MAX = 100_000
-"""Quorate 0.6 needs many minutes for a larger burst."""
-TASK_FOLDERS = (b"incoming/", b"state/", b"reminders/", b"timed/", b"entries/", b"search/")
+TASK_KEYS = b"task-"
+"""All folders that hold tasks begin with this."""
 
 Rows = Iterator[list[str]]
 
 
 class Deployment:
-    """The sender and the two workers of one build, on a service of their own."""
+    """The sender and the worker of one build, on a service of their own."""
 
     def __init__(self, stack: contextlib.ExitStack, python: str, url: str) -> None:
         os.environ["PYTHONPATH"] = str(BENCH)
         self.client = stack.enter_context(quorate.connect(url, timeout=PATIENCE)).namespace(".quorate/app/life/")
         self._processes = {}
         self._enqueued = 0
-        for role in ("sender", "owner", "executor"):
+        for role in ("sender", "worker"):
             self._processes[role] = stack.enter_context(child(["-m", f"{__name__}_app", role, url], python))
             stack.callback(self._processes[role].kill)
-            if role != "sender":
-                self.ask(role, "release_receipts_after", RELEASE_SECONDS)
         self.complete("erased", 10)  # warms up
 
     def ask(self, role: str, *command: object) -> Any:
@@ -62,18 +52,21 @@ class Deployment:
         return receive(self._processes[role])
 
     def complete(self, task: str, count: int) -> None:
-        """Enqueue tasks one by one, and wait until their ends are stored and their incoming rows are gone."""
+        """Enqueue tasks one by one, and wait until their ends are stored."""
         self._enqueued += count
         self.ask("sender", "enqueue", task, count)
-        self.ask("executor", "wait_for_executions", self._enqueued)
+        self.ask("worker", "wait_for_executions", self._enqueued)
         self.ask("sender", "wait_for_ends", task)
-        wait_until(lambda: not self.client.count(prefix="incoming/"))
-
-    def count_keys(self, task: str) -> int:
-        return sum(self.client.count(prefix=b"%b%b/" % (folder, task.encode())) for folder in TASK_FOLDERS)
 
     def wait_for_erasure(self) -> None:
-        wait_until(lambda: not self.count_keys("erased"))
+        wait_until(lambda: not self.client.count(prefix="task-ids/erased/"))
+
+    def count_kept_keys(self) -> float:
+        """Return the keys that a completed task keeps."""
+        self.wait_for_erasure()
+        before = self.client.count(prefix=TASK_KEYS)
+        self.complete("kept", COUNTED_TASKS)
+        return (self.client.count(prefix=TASK_KEYS) - before) / COUNTED_TASKS
 
     def count_writes(self) -> tuple[int, int]:
         """Return the commits and the row writes of one task."""
@@ -86,14 +79,14 @@ class Deployment:
             for event in watch:
                 if event.key == b"end":
                     break
-                if event.key.startswith(TASK_FOLDERS):
+                if event.key.startswith(TASK_KEYS):
                     revisions.append(event.revision)
         return len(set(revisions)), len(revisions)
 
     def measure_microseconds(self, count: int) -> float:
         def seconds() -> float:
             self.wait_for_erasure()
-            return sum(processor_seconds(self._processes[role].pid) for role in ("owner", "executor"))
+            return processor_seconds(self._processes["worker"].pid)
 
         before = seconds()
         self.complete("erased", count)
@@ -124,20 +117,6 @@ class Parts:
         self._options = options
         self._pythons = [sys.executable, *filter(None, [options.before])]
         self.builds = [on_node(stack, python) for python in self._pythons]
-        if "keys" in options.only:  # these tasks age during the other parts
-            for build in self.builds:
-                build.ask("owner", "release_receipts_after", USUAL_RELEASE_SECONDS)
-                build.complete("recent", COUNTED_TASKS)
-                build.ask("owner", "release_receipts_after", RELEASE_SECONDS)
-                build.complete("kept", COUNTED_TASKS)
-            wait_until(lambda: not any(build.client.count(prefix="timed/kept/") for build in self.builds))
-        self._recent_keys: list[float] = []
-        self._timer = threading.Timer(RECENT_SECONDS, lambda: self._recent_keys.extend(self._keys_each("recent")))
-        self._timer.start()
-        stack.callback(self._timer.cancel)
-
-    def _keys_each(self, task: str) -> list[float]:
-        return [build.count_keys(task) / COUNTED_TASKS for build in self.builds]
 
     def writes(self) -> Rows:
         commits, writes = zip(*(build.count_writes() for build in self.builds), strict=True)
@@ -148,12 +127,10 @@ class Parts:
         options = self._options
         rounds = [[build.measure_microseconds(options.tasks) for build in self.builds] for _ in range(options.rounds)]
         medians = [statistics.median(times) for times in zip(*rounds, strict=True)]
-        yield row("the workers' processor time for that life", medians, "{:,.0f} µs")
+        yield row("the worker's processor time for that life", medians, "{:,.0f} µs")
 
     def keys(self) -> Rows:
-        self._timer.join()
-        yield row(f"keys on nodes, {RECENT_SECONDS} s after its end", self._recent_keys, "{:.1f}")
-        yield row("keys that stay for its retention", self._keys_each("kept"), "{:.1f}")
+        yield row("keys that stay for its retention", [build.count_kept_keys() for build in self.builds], "{:.1f}")
 
     def wal(self) -> Rows:
         sizes = []
@@ -161,7 +138,6 @@ class Parts:
             for python in self._pythons:
                 with contextlib.ExitStack() as stack:
                     build = Deployment(stack, python, server.store_url())
-                    build.ask("owner", "release_receipts_after", USUAL_RELEASE_SECONDS)
                     start = server.sql("SELECT pg_current_wal_insert_lsn()")
                     build.complete("kept", self._options.tasks)
                     size = int(server.sql(f"SELECT pg_current_wal_insert_lsn() - '{start}'"))
@@ -171,21 +147,17 @@ class Parts:
     def burst(self) -> Rows:
         for count in self._options.bursts:
             cells = []
-            for python in self._pythons if count <= BURST_BEFORE_MAX else self._pythons[:1]:
+            for python in self._pythons:
                 with contextlib.ExitStack() as stack:
                     build = on_node(stack, python)
                     enqueued_at = build.ask("sender", "enqueue_behind_burst", count)
-                    times = [build.ask("executor", "wait_for_beginning", text) for text in ("urgent", "tenant")]
+                    times = [build.ask("worker", "wait_for_beginning", text) for text in ("urgent", "tenant")]
                     cells.append(" / ".join(f"{begun_at - enqueued_at:.2f} s" for begun_at in times))
             yield [f"an urgent task / a small tenant's waits, after {count:,} others", *cells]
 
-    def cancel(self) -> Rows:
-        counts = [build.ask("sender", "count_cancels", CANCELS) for build in self.builds]
-        yield ["`cancel()` right after `enqueue` works", *(f"{count} of {CANCELS}" for count in counts)]
-
 
 def main() -> None:
-    names = ("writes", "cost", "keys", "wal", "burst", "cancel")
+    names = ("writes", "cost", "keys", "wal", "burst")
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=names, default=names)
     parser.add_argument("--before", type=comparable_python, metavar="PYTHON", help="also measure the build in it")
@@ -195,7 +167,7 @@ def main() -> None:
     options = parser.parse_args()
     print(machine(), end="\n\n")
     with contextlib.ExitStack() as stack:
-        parts, head = Parts(stack, options), ["an enqueued task that another worker executes", "Quorate"]
+        parts, head = Parts(stack, options), ["an enqueued task", "Quorate"]
         if options.before:
             head += [f"Quorate {parts.builds[1].ask('sender', 'version')}", "ratio"]
         rows = [cells for name in names if name in options.only for cells in getattr(parts, name)()]

@@ -1,4 +1,4 @@
-"""A process of `python -m bench task-life`: a worker or the sender. It also runs on Quorate 0.6.
+"""A process of `python -m bench task-life`: the worker or the sender.
 
 It calls the function that each line of its standard input names, and prints the result.
 """
@@ -6,25 +6,19 @@ It calls the function that each line of its standard input names, and prints the
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import sys
 import time
-from typing import Any
 
 import quorate.app as q
 from peers.queues.common import RETENTION_SECONDS, SENDERS, run
 from quorate import __version__
-from quorate.app.delivery import receipts
 
 PATIENCE = 120.0
 ARGUMENT = "x" * 200
-WORKERS: dict[str, dict[str, Any]] = {"owner": {"queues": ["unused"], "weight": 100}, "executor": {"weight": 0.01}}
-"""The owner has all slots and executes nothing, so that each task takes the longer way."""
 
 app = q.App("life")
 app.queue("default", concurrency=64)
-app.queue("unused")
 begun_at: dict[str, float] = {}
 executed = 0
 
@@ -37,7 +31,6 @@ async def work(text: str) -> None:
 
 TASKS = {
     "erased": app.task(name="erased", retention=RETENTION_SECONDS)(work),
-    "recent": app.task(name="recent")(work),
     "kept": app.task(name="kept")(work),
 }
 
@@ -45,9 +38,6 @@ TASKS = {
 class Commands:
     async def version(self) -> str:
         return __version__
-
-    async def release_receipts_after(self, seconds: float) -> None:
-        receipts.RELEASE_SECONDS = seconds
 
     async def enqueue(self, task: str, count: int) -> None:
         numbers = iter(range(count))
@@ -81,20 +71,9 @@ class Commands:
             await asyncio.sleep(0.05)
         return begun_at[text]
 
-    async def count_cancels(self, count: int) -> int:
-        """Return how many of so many tasks can be canceled as soon as they are enqueued."""
-        canceled = 0
-        for _ in range(count):
-            handle = TASKS["erased"].at(after=3600)
-            await handle.aenqueue(ARGUMENT)
-            with contextlib.suppress(q.NoSuchRun):
-                await handle.cancel()
-                canceled += 1
-        return canceled
-
 
 async def serve(role: str, url: str) -> None:
-    async with app.run(url, name=role, ttl=30, **WORKERS[role]) if role in WORKERS else app.connect(url):
+    async with app.run(url, ttl=30) if role == "worker" else app.connect(url):
         while line := await asyncio.to_thread(sys.stdin.readline):
             name, *arguments = json.loads(line)
             result = await asyncio.wait_for(getattr(Commands(), name)(*arguments), 5 * PATIENCE)

@@ -1,11 +1,12 @@
 """Tasks next to other queues, the outbox, transactional steps and schedules: `python -m bench tasks`.
 
     peers       tasks a second: single ones, a backlog, and enqueued in a transaction
+    cost        the processor time of a task in all processes: of a backlog, and at 150 a second
     steps       a transactional step over the same SQL in a plain step
     outbox      from a commit to its task, also beside a million waiting rows
     schedules   100,000 schedules
 
-The first three need PostgreSQL and asyncpg. With a peer, all run in a private network (`unshare`, `ip`):
+The first four need PostgreSQL and asyncpg. With a peer, all run in a private network (`unshare`, `ip`):
 
     --celery          redis-server on PATH, and `pip install 'celery[redis]' hiredis`
     --dramatiq        redis-server on PATH, and `pip install 'dramatiq[redis,gevent]' hiredis`
@@ -25,6 +26,7 @@ from components.outbox import measure_outbox
 from components.schedules import measure_schedules
 from peers.queues.candidates import KINDS, PEERS, WORKLOADS
 from peers.queues.common import run
+from peers.queues.costs import print_costs
 from peers.queues.rates import print_rates
 
 SYSTEMS = ("quorate", *PEERS)
@@ -32,6 +34,10 @@ SYSTEMS = ("quorate", *PEERS)
 
 async def peers(options: argparse.Namespace) -> None:
     await print_rates([peer for peer in PEERS if getattr(options, peer)], options)
+
+
+async def cost(options: argparse.Namespace) -> None:
+    await print_costs([peer for peer in PEERS if getattr(options, peer)], options)
 
 
 async def steps(options: argparse.Namespace) -> None:
@@ -48,14 +54,14 @@ async def schedules(options: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    parts = {part.__name__: part for part in (peers, steps, outbox, schedules)}
+    parts = {part.__name__: part for part in (peers, cost, steps, outbox, schedules)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for peer in PEERS:
         parser.add_argument(f"--{peer}", action="store_true")
     parser.add_argument("--only", nargs="+", choices=parts, default=list(parts))
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=2.5, help="length of each measurement of a rate")
-    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), help="of the part peers")
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), help="of peers and cost")
     parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS, help="of the task's function")
     parser.add_argument(
         "--trial", nargs="*", choices=SYSTEMS, default=SYSTEMS, metavar="SYSTEM",

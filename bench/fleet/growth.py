@@ -14,7 +14,7 @@ from typing import Any
 from common.output import table
 from fleet.meter import Cost
 from fleet.program import PATIENCE, queue, task
-from fleet.workers import SERVICES, WITHOUT_SLOTS, Workers, new_app, wait_until_executed, wait_until_relayed
+from fleet.workers import SERVICES, WITHOUT_SLOTS, Workers, new_app, wait_until_executed
 
 IDLE_SECONDS = 5.0
 """The period of a worker's slowest frequent check."""
@@ -28,7 +28,7 @@ BACKLOG = 500
 ENQUEUES_PER_SECOND = 150
 AFTERMATH_SECONDS = 0.5
 CALM_SECONDS = 3.0
-"""Connections and the relay's deputy stay alert for this long after their last use."""
+"""Connections stay alert for this long after their last use."""
 PARTS = ("requests", "membership", "tasks")
 FIGURES = {"processor time, ms": ",.2f", "Python calls": ",.0f", "messages": ",.1f", "wake-ups": ",.1f"}
 
@@ -100,12 +100,11 @@ class Pass:
 
         await queue.pause()
         await task.at(timeout=PATIENCE).aenqueue_many([()] * BACKLOG)
-        await wait_until_relayed()
         costs = await self._net("backlog", drain, BACKLOG)
-        self.rows["a task of a backlog, in the busiest worker"] = combine(max, costs.values())
+        self.rows["a task of a backlog, in the whole fleet"] = combine(sum, costs.values())
         count = int(ENQUEUES_PER_SECOND * ENQUEUE_SECONDS)
         costs = await self._net("enqueue", enqueue_steadily, count)
-        self.rows[f"`enqueue` at {ENQUEUES_PER_SECOND} a second, in the busiest worker"] = combine(max, costs.values())
+        self.rows[f"`enqueue` at {ENQUEUES_PER_SECOND} a second, in the whole fleet"] = combine(sum, costs.values())
 
 
 async def measure_size(workers: Workers, parts: list[str], profiles: str | None) -> dict[str, Cost]:
@@ -127,11 +126,10 @@ async def report(service: str, options: argparse.Namespace) -> None:
         for size in options.workers:
             await workers.start(*(f"w{number}" for number in range(len(workers.pipes), size)))
             columns.append(await measure_size(workers, parts, options.profiles and f"{options.profiles}/{service}"))
-            claims = (workers.table.claims[name].values() for name in ("task0", "Order"))
-            owners.append("; ".join(str(len({claim.worker for claim in slots})) for slots in claims))
+            owners.append(str(len({claim.worker for claim in workers.table.claims["Order"].values()})))
     for index, (figure, form) in enumerate(FIGURES.items()):
         rows = [[title, *(f"{column[title][index]:{form}}" for column in columns)] for title in columns[0]]
         if not index:
-            rows.append(["workers that own runs of one task; of the workflow", *owners])
+            rows.append(["workers that own runs of the workflow", *owners])
         head = [f"{SERVICES[service]}: {figure}", *(f"{size} workers" for size in options.workers)]
         print(table(head, rows), end="\n\n", flush=True)

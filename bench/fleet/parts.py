@@ -9,11 +9,11 @@ import argparse
 import resource
 
 from common.output import machine
-from fleet import ceilings, growth, simulation
+from fleet import growth, simulation
 from fleet.workers import SERVICES
 from peers.queues.common import run
 
-PARTS = ("idle", *growth.PARTS, "ceilings", "simulation")
+PARTS = ("idle", *growth.PARTS, "simulation")
 
 
 def main() -> None:
@@ -22,18 +22,15 @@ def main() -> None:
     parser.add_argument("--on", nargs="+", choices=SERVICES, default=list(SERVICES))
     parser.add_argument("--workers", nargs="+", type=int, default=[4, 32, 100], help="the sizes of the real fleet")
     parser.add_argument("--simulated", type=int, default=1000, help="the size of the simulated fleet")
-    parser.add_argument("--tasks", type=int, default=5000, help="the burst that shows the ceilings")
     parser.add_argument("--profiles", metavar="FOLDER", help="write each worker's profile of each row there")
     options = parser.parse_args()
     options.workers = sorted(set(options.workers))
-    if (smallest := min(*options.workers, options.simulated, options.tasks)) < 3:
-        parser.error(f"invalid number of workers or tasks {smallest}: expected 3 or more")
+    if (smallest := min(*options.workers, options.simulated)) < 3:
+        parser.error(f"invalid number of workers {smallest}: expected 3 or more")
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     print(machine(), end="\n\n", flush=True)
     for service in options.on if {"idle", *growth.PARTS} & {*options.only} else ():
         run(growth.report(service, options))
-    if "ceilings" in options.only:
-        run(ceilings.report(options.on, options.tasks))
     if "simulation" in options.only:
         simulation.report(options.simulated)

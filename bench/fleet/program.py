@@ -1,4 +1,4 @@
-"""The app of `python -m bench fleet`, and a worker that takes commands from a pipe. It also runs on Quorate 0.8."""
+"""The app of `python -m bench fleet`, and a worker that takes commands from a pipe."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ LEASE_SECONDS = 30
 
 app = q.App("fleet")
 queue = app.queue("default")
-app.queue("unused")
 
 
 async def work() -> None:

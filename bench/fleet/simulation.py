@@ -20,15 +20,17 @@ from quorate.app.core.records.slots import Declaration, Offer, SlotId, TaskOffer
 from quorate.app.placement import plan, table
 from quorate.app.placement.plan import Decisions, Placer, encode_plans
 from quorate.app.placement.table import WORKERS, Table, Worker
-from quorate.app.tasks.dispatch.roster import Roster
+from quorate.app.tasks.roster import counters_of
 
-SLOTS = {"Item": 1024, "Order": 64} | {f"task{number}": 8 for number in range(21)}
+SLOTS = {"Item": 1024, "Order": 64}
+TASKS = [f"task{number}" for number in range(21)]
 DECLARATIONS = {name: Declaration("sharded", slots) for name, slots in SLOTS.items()}
 ZONES = 3
 WAVES = 4
 """A deployment replaces a quarter of the workers at a time, as Kubernetes does by default."""
 ROUND_SECONDS = 0.15
 ROUNDS_MAX = 100
+CHANGES_AT_ONCE = 23
 
 
 class Simulation:
@@ -44,7 +46,8 @@ class Simulation:
         self._now = 0.0
 
     def start(self, count: int, version: str) -> None:
-        offers = {name: Offer((version,), task=TaskOffer("default") if "task" in name else None) for name in SLOTS}
+        offers = dict.fromkeys(SLOTS, Offer((version,)))
+        offers |= dict.fromkeys(TASKS, Offer((version,), task=TaskOffer("default")))
         for position, number in enumerate(itertools.islice(self._numbers, count)):
             name = f"shop-{number:04d}"
             self._held[name] = set()
@@ -102,9 +105,9 @@ class Simulation:
         table._decode_plan.cache_clear()
         while copy.revision < self.table.revision:
             with self._holding_loop():
-                self._catch_up(copy, len(SLOTS))
+                self._catch_up(copy, CHANGES_AT_ONCE)
         with self._holding_loop():
-            Roster(copy).dispatcher_of("default")
+            counters_of(copy)
         parts, has_more = placer.prepare(copy), True
         while has_more:
             with self._holding_loop():

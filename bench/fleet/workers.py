@@ -14,8 +14,6 @@ from fleet.meter import Cost
 from fleet.program import PATIENCE, app, receive, serve, task
 from quorate.app.common.batches import in_batches
 from quorate.app.indexes.builds import watched_builds
-from quorate.app.placement.table import PLANS
-from quorate.ring import SlotMap
 from quorate.testing import PostgresServer, ProcessCluster
 
 POLL_SECONDS = 0.25
@@ -55,13 +53,6 @@ class Workers:
             await receive(pipe)
         await self.settle()
 
-    async def assign(self, singleton: str, name: str) -> None:
-        """Move a singleton to a worker."""
-        await app.running.client.put(PLANS + singleton, SlotMap([name], slots=1).to_bytes())
-        while self.table.plans[singleton].owner(0) != name:
-            await asyncio.sleep(POLL_SECONDS)
-        await self.settle()
-
     async def ask(self, *command: Any, names: list[str] | None = None) -> dict[str, Any]:
         """Let workers carry out one of the ``Commands`` at the same time, and return their results."""
         pipes = {name: self.pipes[name] for name in names or self.pipes}
@@ -86,6 +77,8 @@ class Workers:
             await asyncio.sleep(POLL_SECONDS)
 
     def _is_ready(self, component: str) -> bool:
+        if self.table.declarations[component].kind == "task":
+            return True
         plan, claims = self.table.plans.get(component), self.table.claims.get(component, {})
         if plan is None or len(claims) < plan.slots or (plan.slots > 1 and set(plan.names) != self.pipes.keys()):
             return False
@@ -95,16 +88,11 @@ class Workers:
         return all(claim.worker == plan.owner(int(slot)) for slot, claim in claims.items())
 
 
-async def wait_until_relayed() -> None:
-    while await app.running.client.count(prefix="incoming/"):
-        await asyncio.sleep(POLL_SECONDS)
-
-
 async def wait_until_executed() -> None:
     """Wait for the tasks that are enqueued by now. A queue keeps their order."""
     last = task.at(timeout=PATIENCE)
     await last.aenqueue()
-    await last.result(timeout=PATIENCE, missing="wait")
+    await last.result(timeout=PATIENCE)
 
 
 @contextlib.asynccontextmanager
@@ -113,5 +101,4 @@ async def new_app(service: str) -> AsyncIterator[Workers]:
         servers = ProcessCluster(3) if service == "nodes" else PostgresServer({"max_connections": 1500})
         stack.enter_context(servers)
         async with app.connect(servers.url):
-            await task.aenqueue()  # from now on, the app has a relay
             yield Workers(stack, servers.url)

@@ -70,7 +70,7 @@ async def deploy_during_outage(deployment: Deployment) -> None:
 
 
 async def stall_workers(deployment: Deployment) -> None:
-    """Let each worker take a turn, because Quorate's workers have different roles, such as that of the dispatcher."""
+    """Let each worker take a turn, because Quorate's workers have different roles, such as the upkeep of tasks."""
     for worker in list(deployment.workers.values()):
         for _ in range(4):
             os.killpg(worker.pid, signal.SIGSTOP)

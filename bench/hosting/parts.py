@@ -1,7 +1,7 @@
 """Tasks where teams really run them: `python -m bench hosting`.
 
     events   repeated and lost tasks, and waits, when the database or a worker fails
-    stalls   the rate and the waits of a queue whose dispatcher or relay stalls or is killed
+    stalls   the rate and the waits of a queue whose oldest worker stalls or is killed
     standby  writes of 1 and 16 processes with a distant synchronous standby; it needs Django and psycopg
     tunnel   workers without ports, next to workers with ports
 

@@ -1,7 +1,7 @@
 """The part `stalls`: one of three workers stands still for two seconds in three, or is killed.
 
-The victim is the queue's dispatcher while a backlog drains, or the worker of the relay while tasks arrive. Each
-measurement has a new app on one PostgreSQL, and is compared with the seconds before its fault.
+The victim is the oldest worker, which also does the upkeep of tasks. Each measurement has a new app on one PostgreSQL,
+and is compared with the seconds before its fault.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import math
 import os
 import signal
 import statistics
@@ -24,10 +23,8 @@ from common.output import table
 from hosting.deployment import WORKERS
 from hosting.log import LOG, Log, note
 from hosting.tasks import PLACES, on_loop
-from peers.durable.common import PATIENCE, python, until
-from quorate.app.placement.table import Table
-from quorate.app.tasks.dispatch.roster import Roster
-from quorate.app.tasks.intake.relay import RELAY
+from peers.durable.common import python, until
+from quorate.app.tasks.roster import counters_of
 from quorate.testing import PostgresServer
 
 HEALTHY_SECONDS = 2.0
@@ -36,7 +33,6 @@ FAULT_SECONDS = 6.0
 WARM_UP_SECONDS = 0.5
 ARRIVALS_PER_SECOND = 50
 
-Workers = dict[str, subprocess.Popen[bytes]]
 Fault = Callable[[subprocess.Popen[bytes]], Awaitable[None]]
 
 app = q.App("stalls")
@@ -67,39 +63,30 @@ def read_log() -> Log:
     return Log(Path(os.environ[LOG]))
 
 
-def is_balanced(placement: Table) -> bool:
-    owners = [claim.worker for claim in placement.claims.get(on_loop.__name__, {}).values()]
-    if len(placement.workers) < WORKERS or len(owners) < placement.declarations[on_loop.__name__].slots:
-        return False
-    return all(owners.count(name) <= math.ceil(len(owners) / WORKERS) for name in placement.workers)
-
-
 @contextlib.asynccontextmanager
-async def deploy(server: PostgresServer) -> AsyncIterator[tuple[Workers, Table]]:
-    """Run the workers of a new app with a new log, and connect to it."""
+async def deploy(server: PostgresServer) -> AsyncIterator[subprocess.Popen[bytes]]:
+    """Run the workers of a new app with a new log, connect to it, and yield the oldest worker."""
     url, command = server.store_url(), ("quorate", "app", "run", f"{__name__}:app", "--log-level=error")
     with contextlib.ExitStack() as stack:
         os.environ[LOG] = stack.enter_context(tempfile.NamedTemporaryFile()).name
         async with app.connect(url) as caller:
             names = [f"worker-{number}" for number in range(WORKERS)]
             workers = {name: stack.enter_context(python(*command, f"--name={name}", QUORATE_URL=url)) for name in names}
-            await until(lambda: is_balanced(caller.watcher.table))
-            await work.aenqueue("first", 0.0)  # workers host the relay from then on
-            await until(lambda: read_log().select("done"))
-            yield workers, caller.watcher.table
+            await until(lambda: len(caller.watcher.table.workers) == WORKERS)
+            await work.execute("first", 0.0)
+            yield workers[counters_of(caller.watcher.table)[0].name]
 
 
 async def drain(server: PostgresServer, fault: Fault, task_seconds: float) -> tuple[float, ...]:
-    """Return the tasks a second before and during a fault of the dispatcher, and the ratio."""
+    """Return the tasks a second before and during a fault, and the ratio."""
     count = round(WORKERS * PLACES / task_seconds * (WARM_UP_SECONDS + HEALTHY_SECONDS + FAULT_SECONDS))
-    async with deploy(server) as (workers, placement):
+    async with deploy(server) as victim:
         await queue.pause()
         await work.aenqueue_many((str(number), task_seconds) for number in range(count))
-        await work.at(await work.aenqueue("last", 0.0), timeout=PATIENCE).run.status()  # waits for the relay
         await queue.resume()
         await asyncio.sleep(WARM_UP_SECONDS + HEALTHY_SECONDS)
         began = time.monotonic()
-        await fault(workers[Roster(placement).dispatcher_of(queue.name).name])
+        await fault(victim)
         ends = [end - began for end in read_log().first_times("done").values()]
     healthy = sum(-HEALTHY_SECONDS <= end < 0 for end in ends) / HEALTHY_SECONDS
     faulty = sum(0 <= end < FAULT_SECONDS for end in ends) / FAULT_SECONDS
@@ -124,10 +111,9 @@ def waits_of(prefix: str) -> list[float]:
 
 
 async def arrive(server: PostgresServer, fault: Fault, task_seconds: float) -> tuple[float, ...]:
-    """Return the median wait before and during a fault of the relay's worker, and the longest wait."""
-    async with deploy(server) as (workers, placement):
+    """Return the median wait before and during a fault, and the longest wait."""
+    async with deploy(server) as victim:
         await send("healthy", HEALTHY_SECONDS, task_seconds)
-        victim = workers[placement.claims[RELAY][0].worker]
         await asyncio.gather(fault(victim), send("faulty", FAULT_SECONDS, task_seconds))
         await until(lambda: (log := read_log()).first_times("sent").keys() <= log.first_times("begun").keys())
         return statistics.median(waits_of("healthy")), statistics.median(waits_of("faulty")), max(waits_of("faulty"))
@@ -146,13 +132,13 @@ async def measure(options: argparse.Namespace) -> None:
     )
     arrivals = f"{ARRIVALS_PER_SECOND} tasks arrive a second"
     scenarios = (
-        ("dispatcher", drain, ["a backlog drains", "tasks a second before", "during the fault", "ratio"]),
-        ("relay", arrive, [arrivals, "median wait before, s", "during the fault, s", "longest wait, s"]),
+        (drain, ["a backlog drains", "tasks a second before", "during the fault", "ratio"]),
+        (arrive, [arrivals, "median wait before, s", "during the fault, s", "longest wait, s"]),
     )
     with PostgresServer() as server:
-        for role, scenario, head in scenarios:
+        for scenario, head in scenarios:
             rows = []
             for name, fault in ("stalled", stall), ("killed", kill):
                 rounds = [await scenario(server, fault, options.task_seconds) for _ in range(options.stall_rounds)]
-                rows.append([f"{role} {name}", *map(summarize, zip(*rounds, strict=True))])
+                rows.append([f"a worker is {name}", *map(summarize, zip(*rounds, strict=True))])
             print(table(head, rows), end="\n\n", flush=True)

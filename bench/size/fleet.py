@@ -97,6 +97,8 @@ class Fleet:
         offers = next(iter(table.workers.values())).offers
         is_full = sum(map(len, table.claims.values())) >= self._slots_max * len(self.processes)
         for component, offer in reversed(offers.items()):  # the last ones settle last
+            if offer.task is not None:
+                continue
             if not self._is_placed(component):
                 if not is_full:
                     return False

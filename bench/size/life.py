@@ -53,7 +53,7 @@ class Life:
         self._folder = folder
         self._database = database
         self._options = options
-        self._shop = _load(folder / "shop.py", source(size, options.task_slots))
+        self._shop = _load(folder / "shop.py", source(size))
         self._order_ids = itertools.count()
 
     async def measure(self, url: str, cluster: Any = None) -> None:
@@ -289,7 +289,6 @@ def main() -> int:
     parser.add_argument("--servers", type=int, choices=(1, 3, 5), default=1, help="of etcd, ZooKeeper or Consul")
     parser.add_argument("--only-deployment", action="store_true", help="stop before a worker is killed")
     parser.add_argument("--workers", type=int, default=REPLACED_WORKERS)
-    parser.add_argument("--task-slots", type=int, help="the slots of each task, in place of the default")
     parser.add_argument("--burst", type=int, default=10_000, help="how many tasks are started at once")
     parser.add_argument("--allow-failed-starts", action="store_true", help="only count them, and exit with 0")
     parser.add_argument("--idle-seconds", type=float, default=10.0)

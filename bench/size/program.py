@@ -104,20 +104,17 @@ def _models(size: Size) -> list[str]:
     return [_MODEL.format(number=number) for number in range((size.tasks - 1) // TASKS_PER_MODEL + 1)]
 
 
-def _tasks(size: Size, slots: int | None = None) -> list[str]:
+def _tasks(size: Size) -> list[str]:
     limited = range(1, size.tasks, 10) if size.workflows else ()
-    common = "" if slots is None else f"slots={slots}, "
     return [
-        _TASK.format(
-            number=number, model=number // TASKS_PER_MODEL, options=common + "limit=provider" * (number in limited)
-        )
+        _TASK.format(number=number, model=number // TASKS_PER_MODEL, options="limit=provider" * (number in limited))
         for number in range(size.tasks)
     ]
 
 
-def source(size: Size, task_slots: int | None = None) -> str:
+def source(size: Size) -> str:
     """Return the module of an app."""
-    parts = [_HEAD, _SERVICES if size.workflows else "", *_models(size), *_tasks(size, task_slots)]
+    parts = [_HEAD, _SERVICES if size.workflows else "", *_models(size), *_tasks(size)]
     parts += [_COMPONENT.format(number=number) for number in range(size.components)]
     parts += [_WORKFLOW.format(number=number, component=number % size.components) for number in range(size.workflows)]
     return "".join(parts)

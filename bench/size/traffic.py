@@ -12,12 +12,10 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
-from unittest import mock
 from urllib.parse import urlsplit
 
 import quorate.aio
 import quorate.app as q
-from quorate.app.tasks.intake.relay import IncomingRelay
 from quorate.client.keys import prefix_end
 from size.fleet import PATIENCE_SECONDS
 
@@ -74,7 +72,7 @@ class CountingProxy(socketserver.ThreadingTCPServer):
 
 
 class Progress:
-    """The bytes that a service has sent while tasks pass one point of their way."""
+    """The bytes that a service has sent while tasks are executed."""
 
     def __init__(self, proxy: CountingProxy) -> None:
         self.count = 0
@@ -82,12 +80,12 @@ class Progress:
         """The number of tasks so far, and the bytes until then."""
         self._proxy = proxy
 
-    def add(self, count: int) -> None:
-        self.count += count
+    def add(self) -> None:
+        self.count += 1
         self.samples.append((self.count, self._proxy.received_bytes))
 
     def describe_tenths(self) -> str:
-        """Return the bytes for each task in the first and the last tenth. Both are rounded up to whole batches."""
+        """Return the bytes for each task in the first and the last tenth."""
         return "; ".join(self._describe_tenth(samples) for samples in (self.samples, self.samples[::-1]))
 
     def _describe_tenth(self, samples: list[tuple[int, int]]) -> str:
@@ -110,42 +108,31 @@ async def measure_traffic(part: str, url: str, database: str, count: int) -> dic
 
 
 async def _measure_drain(proxy: CountingProxy, url: str, database: str, count: int) -> dict[str, str]:
-    """Enqueue tasks without a worker. A worker with the state in PostgreSQL then runs all of them to their ends.
-
-    Tasks become runs faster than they are executed. So the tenths of the former show the cost of the backlog, and the
-    last tenth of the latter shows that of the history.
-    """
+    """Enqueue tasks without a worker. A worker with the state in PostgreSQL then runs all of them to their ends."""
     app, groups = q.App("shop"), min(max(count // TASKS_PER_GROUP, 1), GROUPS_MAX)
     queue, executions, has_executed_all = app.queue("bulk", concurrency=256), Counter[int](), asyncio.Event()
-    relayed, executed, delete_rows = Progress(proxy), Progress(proxy), IncomingRelay._delete_at_once
+    executed = Progress(proxy)
 
     @app.task(queue=queue)
     async def mail(number: int) -> None:
         executions[number] += 1
-        executed.add(1)
+        executed.add()
         if len(executions) == count:
             has_executed_all.set()
-
-    async def delete_and_count_rows(relay: IncomingRelay, names: list[bytes]) -> None:
-        await delete_rows(relay, names)  # asking the service for their number would add to its traffic
-        relayed.add(len(names))
 
     async with app.connect(url):
         for group in range(groups):
             sender = mail.at(group=str(group), timeout=PATIENCE_SECONDS)
             await sender.aenqueue_many((number,) for number in range(group, count, groups))
     proxy.received_bytes, began = 0, time.process_time()
-    with mock.patch.object(IncomingRelay, "_delete_at_once", delete_and_count_rows):
-        async with app.run(url, store=database, ttl=LEASE_SECONDS):
-            await _wait_until_empty(queue, has_executed_all)
-            received, seconds = proxy.received_bytes, time.process_time() - began
+    async with app.run(url, store=database, ttl=LEASE_SECONDS):
+        await _wait_until_empty(queue, has_executed_all)
+        received, seconds = proxy.received_bytes, time.process_time() - began
     if wrong := [number for number in range(count) if executions[number] != 1]:
         raise RuntimeError(f"{len(wrong):,} tasks did not run once: task {wrong[0]} ran {executions[wrong[0]]} times")
     return {
         "enqueued tasks, each of which ran once; their groups": f"{count:,}; {groups:,}",
         "bytes that the service sends for each task, in all": f"{received / count:,.0f}",
-        "of those, until the first tasks are runs": f"{relayed.samples[0][1] / count:,.0f}",
-        "bytes for each task that becomes a run: first tenth; last tenth": relayed.describe_tenths(),
         "bytes for each task that is executed: first tenth; last tenth": executed.describe_tenths(),
         "processor time of the worker and the proxy for each task": f"{1e3 * seconds / count:.1f} ms",
     }
@@ -165,8 +152,8 @@ async def _wait_until_empty(queue: q.TaskQueue, has_executed_all: asyncio.Event)
         if status.failed or status.stuck:
             raise RuntimeError(f"{status.failed:,} tasks have failed, and {status.stuck:,} are stuck")
         runs = status.delayed + status.waiting + status.executing + status.retrying
-        print(f"{status.incoming:,} tasks are incoming, and {runs:,} runs have not ended", file=sys.stderr)
-        if not (status.incoming or runs):
+        print(f"{runs:,} tasks have not ended", file=sys.stderr)
+        if not runs:
             return
 
 
@@ -195,7 +182,7 @@ async def _measure_state(proxy: CountingProxy, url: str, count: int, ended_count
         has_drained_enough.clear()
         await queue.pause()
         await asyncio.gather(*(send() for _ in range(SENDERS)))
-        keys, size = await _measure_rows(worker.client, b"state/mail/", b"search/mail/")
+        keys, size = await _measure_rows(worker.client, b"task-")
         before, began = proxy.received_bytes, time.process_time()
         await queue.resume()
         await asyncio.wait_for(has_drained_enough.wait(), PATIENCE_SECONDS)
@@ -213,12 +200,10 @@ async def _measure_state(proxy: CountingProxy, url: str, count: int, ended_count
     }
 
 
-async def _measure_rows(client: quorate.aio.Client, *prefixes: bytes) -> tuple[int, int]:
-    """Return the number and the size of the rows with these prefixes."""
-    keys = size = 0
-    for prefix in prefixes:
-        start = prefix
-        while rows := await client.range(start, prefix_end(prefix), limit=5000, timeout=PATIENCE_SECONDS):
-            keys, size = keys + len(rows), size + sum(len(row.key) + len(row.value) for row in rows)
-            start = rows[-1].key + b"\0"
+async def _measure_rows(client: quorate.aio.Client, prefix: bytes) -> tuple[int, int]:
+    """Return the number and the size of the rows with a prefix."""
+    keys, size, start = 0, 0, prefix
+    while rows := await client.range(start, prefix_end(prefix), limit=5000, timeout=PATIENCE_SECONDS):
+        keys, size = keys + len(rows), size + sum(len(row.key) + len(row.value) for row in rows)
+        start = rows[-1].key + b"\0"
     return keys, size

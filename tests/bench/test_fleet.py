@@ -27,6 +27,6 @@ def test_fleet_settles_after_a_deployment_and_a_lost_zone_moves_only_its_slots(s
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 def test_small_real_fleet_prints_all_tables():
-    options = ["--on=nodes", "--workers=3", "--tasks=100", "--simulated=6"]
+    options = ["--on=nodes", "--workers=3", "--simulated=6"]
     result = subprocess.run([sys.executable, BENCH / "__main__.py", "fleet", *options], capture_output=True, text=True)
-    assert (result.returncode, result.stdout.count("\n| ---")) == (0, 6), result.stderr
+    assert (result.returncode, result.stdout.count("\n| ---")) == (0, 5), result.stderr

@@ -54,14 +54,27 @@ def test_run_without_peers_prints_the_tables_of_the_stored_result():
 def test_life_of_a_task_is_measured():
     page = bench("task-life", "--tasks=50", "--rounds=1", "--bursts=100")
     assert {title.strip() for title in re.findall(r"^\| ([^|\d]+)", page, re.M)} == {
-        "an enqueued task that another worker executes",
+        "an enqueued task",
         "---",
         "commits in its whole life",
         "row writes in its whole life",
-        "the workers' processor time for that life",
-        "keys on nodes,",
+        "the worker's processor time for that life",
         "keys that stay for its retention",
         "WAL on PostgreSQL, until its end",
         "an urgent task / a small tenant's waits, after",
-        "`cancel()` right after `enqueue` works",
     }
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_processor_time_of_a_task_is_measured_on_both_stores():
+    page = bench("tasks", "--only=cost", "--rounds=1", "--seconds=0.2", "--backlog=900", "--kinds=plain")
+    assert len(re.findall(r"\| Quorate, [^|]+ \| [1-9][\d,]* \|", page)) == 4
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_cost_of_a_task_is_compared_at_each_size():
+    sizes = ["--workers", "1", "2", "--waiting", "10", "500", "--groups", "1", "20", "--tasks=200", "--seconds=0.3"]
+    page = bench("task-scale", "--on=nodes", "--rounds=1", *sizes)
+    assert len(re.findall(r"^\| three nodes \|.*\d \|", page, re.M)) == 8

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
+from common.processes import family_seconds
 from quorate._process.system import die_with_parent
 
 SENDERS = 32
@@ -23,6 +24,10 @@ DATABASE = "BENCH_DATABASE"
 ORDER = "INSERT INTO orders (cents) VALUES (500)"
 
 
+async def _has_nothing_to_erase() -> bool:
+    return True
+
+
 class Queue(NamedTuple):
     name: str
     syncs: str
@@ -33,6 +38,10 @@ class Queue(NamedTuple):
     """Returns whether the system has stored the end of the tasks, after all of them have run."""
     is_blocking: bool = False
     """Whether ``enqueue`` is a plain function, so that each sender is a thread."""
+    backlog_seconds: float = 0.0
+    """The processor time that all processes have spent on storing the backlog."""
+    is_erased: Callable[[], Awaitable[bool]] = _has_nothing_to_erase
+    """Returns whether the system has erased what it keeps of ended tasks."""
 
 
 @functools.cache
@@ -66,6 +75,13 @@ async def in_threads(functions: Sequence[Callable[[], object]]) -> None:
     """Call the functions, in as many threads as there are senders."""
     with ThreadPoolExecutor(SENDERS) as threads:
         await asyncio.gather(*(asyncio.wrap_future(threads.submit(function)) for function in functions))
+
+
+async def processor_seconds_of(work: Awaitable[object]) -> float:
+    """Return the processor time of this process and its descendants, which include the servers, during some work."""
+    before = family_seconds()
+    await work
+    return family_seconds() - before
 
 
 def fork(processes: int) -> int:

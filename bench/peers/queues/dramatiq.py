@@ -22,7 +22,7 @@ from dramatiq.brokers.redis import RedisBroker
 from dramatiq.middleware import AsyncIO, Retries
 
 from peers.durable.common import python
-from peers.queues.common import NOTES, Queue, fork, in_threads
+from peers.queues.common import NOTES, Queue, fork, in_threads, processor_seconds_of
 from peers.queues.redis_server import CLEANS, SYNCS, start_redis
 
 POLL_MS = 20
@@ -46,12 +46,12 @@ async def serve(
         async def is_drained() -> bool:
             return not server.client.exists("dramatiq:default.msgs")
 
-        await in_threads([send] * backlog)
+        seconds = await processor_seconds_of(in_threads([send] * backlog))
         launcher = ["gevent.monkey", "--module"] if pool == "gevent" else []
         arguments = [__name__, server.url, kind, str(workers), str(concurrency)]
         with actor.broker.client, python(*launcher, *arguments, dramatiq_queue_prefetch=str(PREFETCH)):
             name = f"Dramatiq {version('dramatiq')}, {server.name}"
-            yield Queue(name, SYNCS["always"], CLEANS, send, is_drained, is_blocking=True)
+            yield Queue(name, SYNCS["always"], CLEANS, send, is_drained, is_blocking=True, backlog_seconds=seconds)
 
 
 def work(url: str, kind: str, workers: str, concurrency: str) -> None:

@@ -24,7 +24,18 @@ import asyncpg
 from pgqueuer import Queries, QueueManager
 
 from peers.durable.common import python
-from peers.queues.common import DATABASE, ORDER, RETENTION_SECONDS, Queue, fork, note, note_async, open_pool, run
+from peers.queues.common import (
+    DATABASE,
+    ORDER,
+    RETENTION_SECONDS,
+    Queue,
+    fork,
+    note,
+    note_async,
+    open_pool,
+    processor_seconds_of,
+    run,
+)
 
 POLL_INTERVAL = timedelta(seconds=0.02)
 
@@ -65,8 +76,12 @@ async def serve(
         async def is_drained() -> bool:
             return not await pool.fetch("SELECT 1 FROM pgqueuer LIMIT 1")
 
+        async def is_erased() -> bool:
+            return not await pool.fetch("SELECT 1 FROM pgqueuer_log LIMIT 1")
+
+        seconds = 0.0
         if backlog:
-            await queries.enqueue(["note"] * backlog, [b"500"] * backlog, [0] * backlog)
+            seconds = await processor_seconds_of(queries.enqueue(["note"] * backlog, [b"500"] * backlog, [0] * backlog))
             await pool.execute("ANALYZE pgqueuer")
         name = f"PgQueuer {version('pgqueuer')}{'' if has_trigger else ', polling, without its trigger'}"
         with python(__name__, kind, str(workers), str(batch), "listen" if has_trigger else "poll"):
@@ -74,6 +89,7 @@ async def serve(
                 name, "the job; its fetch and its end, in batches",
                 f"the end deletes the job; the log is emptied every {RETENTION_SECONDS:g} s; no result",
                 order if in_transaction else lambda: queries.enqueue("note", b"500"), is_drained,
+                backlog_seconds=seconds, is_erased=is_erased,
             )  # fmt: skip
 
 

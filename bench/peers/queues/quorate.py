@@ -1,7 +1,6 @@
 """Quorate, with workers that have metrics and erase ended runs: on nodes, or on PostgreSQL alone.
 
-With ``send=start``, a backlog consists of runs, and waits in a paused queue. With ``send=enqueue``, it consists of
-incoming rows, and waits for the workers to start.
+With ``send=start``, a backlog waits in a paused queue. With ``send=enqueue``, it waits for the workers to start.
 """
 
 from __future__ import annotations
@@ -15,8 +14,18 @@ from pathlib import Path
 from typing import Any
 
 import quorate.app as q
-from peers.durable.common import PATIENCE, free_port, python, when_ready
-from peers.queues.common import DATABASE, NOTES, ORDER, RETENTION_SECONDS, SENDERS, Queue, open_pool
+from common.processes import stop
+from peers.durable.common import PATIENCE, free_port, python, until, when_ready
+from peers.queues.common import (
+    DATABASE,
+    NOTES,
+    ORDER,
+    RETENTION_SECONDS,
+    SENDERS,
+    Queue,
+    open_pool,
+    processor_seconds_of,
+)
 from quorate.testing import ProcessCluster
 
 CONCURRENCY = 512
@@ -26,7 +35,7 @@ direct = q.App("tasks")
 narrow = q.App("narrow")
 with_outbox = q.App("shop")
 shop = with_outbox.database("shop")
-default = direct.queue("default", concurrency=CONCURRENCY)
+direct.queue("default", concurrency=CONCURRENCY)
 narrow.queue("default", concurrency=NARROW_CONCURRENCY)
 with_outbox.queue("default", concurrency=CONCURRENCY)
 TASKS = {
@@ -47,11 +56,8 @@ def worker(app: str, url: str) -> contextlib.AbstractContextManager[subprocess.P
     return python("quorate", "app", "run", app, *options)
 
 
-async def _wait_for_workers(workers: int) -> None:
-    async def count_workers() -> None:
-        assert len((await default.status()).workers) == workers
-
-    await when_ready(count_workers)
+async def _wait_for_workers(app: q.App, count: int) -> None:
+    await until(lambda: len(app.running.watcher.table.workers) == count)
 
 
 async def _start_many(task: Any, count: int) -> None:
@@ -72,7 +78,7 @@ async def serve(
     label = "outbox" if send == "outbox" else f"`{send}`"
     if is_narrow:
         app, app_name, label = narrow, "narrow", f"`concurrency={NARROW_CONCURRENCY}`"
-    task, url = TASKS[app, kind], os.environ[DATABASE]
+    task, url, seconds = TASKS[app, kind], os.environ[DATABASE], 0.0
 
     async def order() -> None:
         async with pool.acquire() as connection, connection.transaction():
@@ -80,7 +86,10 @@ async def serve(
             await shop.send(connection, task.start, 500)
 
     async def is_drained() -> bool:
-        return not [run async for run in app.runs(task, status="running")]
+        return not [run async for run in app.runs(task, status="running", limit=1)]
+
+    async def is_erased() -> bool:
+        return not [run async for run in app.runs(task, status="completed", limit=1)]
 
     async with contextlib.AsyncExitStack() as stack:
         if nodes:
@@ -90,23 +99,25 @@ async def serve(
             await shop.create_tables(pool)
         await stack.enter_async_context(app.connect(url))
         if backlog and send == "enqueue":
-            await task.aenqueue_many([(500,)] * backlog)
+            with worker(f"{__name__}:{app_name}", url) as first:  # the app exists, as it does in production
+                await _wait_for_workers(app, 1)
+                await asyncio.to_thread(stop, first)
+            seconds = await processor_seconds_of(task.at(timeout=PATIENCE).aenqueue_many([(500,)] * backlog))
         for _ in range(workers):
             stack.enter_context(worker(f"{__name__}:{app_name}", url))
         if not backlog:
             await when_ready(lambda: task.execute(0))
         elif send == "start":
-            await _wait_for_workers(workers)
-            await default.pause()
-            await _start_many(task, backlog)
-            await default.resume()
+            await _wait_for_workers(app, workers)
+            await app.queues["default"].pause()
+            seconds = await processor_seconds_of(_start_many(task, backlog))
+            await app.queues["default"].resume()
         place = {0: "PostgreSQL alone", 1: "one node", 3: "three nodes"}[nodes]
-        syncs = "the start and the end" if send == "start" else "the row, the start, the row's deletion and the end"
-        if backlog and send == "start":
-            syncs = "the start, the token of the attempt and the end"
+        syncs = "the task; its claim and its end, in batches"
         enqueue = {"start": lambda: task.start(500), "enqueue": lambda: task.aenqueue(500), "outbox": order}[send]
         yield Queue(
             f"Quorate, {place}, {label}",
             f"{syncs}, on two of three nodes" if nodes == 3 else syncs,
             f"erases a run and its result after {RETENTION_SECONDS:g} s", enqueue, is_drained,
+            backlog_seconds=seconds, is_erased=is_erased,
         )  # fmt: skip

@@ -16,7 +16,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
@@ -54,6 +54,16 @@ def new_database(server: PostgresServer) -> Iterator[str]:
             yield url
     finally:
         server.sql("DROP DATABASE shop WITH (FORCE)")
+
+
+@contextlib.asynccontextmanager
+async def start_system(server: PostgresServer, module: str, settings: Style) -> AsyncIterator[tuple[Queue, Path]]:
+    """Yield a new deployment of a system, and the file that counts its tasks."""
+    with tempfile.TemporaryDirectory() as folder, new_database(server):
+        (counter := Path(folder, "counter")).touch()
+        os.environ[COUNTER] = str(counter)
+        async with importlib.import_module(f"peers.queues.{module}").serve(Path(folder), **settings) as queue:
+            yield queue, counter
 
 
 async def wait_for_end(queue: Queue, counter: Path, total: int) -> None:
@@ -138,22 +148,18 @@ class Comparison:
 
     async def _measure_once(self, candidate: Candidate, kind: str, style: Style, share: float) -> Result:
         """Start a system, and measure it for a share of the usual time or backlog."""
-        serve = importlib.import_module(f"peers.queues.{candidate.module}").serve
-        settings, is_ours = candidate.options | style, candidate.module == "quorate"
+        settings, is_ours = candidate.options | style | {"kind": kind}, candidate.module == "quorate"
         if self._workload.has_backlog:
             settings["backlog"] = round(share * self._options.backlog)
         if self._workload.has_nodes and is_ours:
             settings["nodes"] = self._options.nodes
-        with tempfile.TemporaryDirectory() as folder, new_database(self._server):
-            (counter := Path(folder, "counter")).touch()
-            os.environ[COUNTER] = str(counter)
-            async with serve(Path(folder), kind=kind, **settings) as queue:
-                if self._workload.has_backlog:
-                    rate = await drain(queue, counter, settings["backlog"])
-                else:
-                    # Quorate is measured only when it has begun to erase.
-                    await warm_up(queue, counter, RETENTION_SECONDS + 1 if is_ours else WARM_UP_SECONDS)
-                    rate = await load(queue, counter, share * self._options.seconds)
+        async with start_system(self._server, candidate.module, settings) as (queue, counter):
+            if self._workload.has_backlog:
+                rate = await drain(queue, counter, settings["backlog"])
+            else:
+                # Quorate is measured only when it has begun to erase.
+                await warm_up(queue, counter, RETENTION_SECONDS + 1 if is_ours else WARM_UP_SECONDS)
+                rate = await load(queue, counter, share * self._options.seconds)
         label = f"{self._workload.title}, {kind}: {queue.name} {show(style)}"
         print(f"{time.strftime('%X')} {label}: {rate:,.0f}", file=sys.stderr)
         return Result(queue, style, rate)
