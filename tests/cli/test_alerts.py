@@ -334,9 +334,9 @@ async def test_queue_that_is_behind_raises_an_alert(patient):
 
 @needs_promtool
 def test_queue_without_workers_is_exported_and_raises_an_alert(url, tmp_path):
-    def scrape_when(incoming):
+    def scrape_when(waiting):
         def has_it(text):
-            return value(text, "quorate_app_queue_backlog", queue="pdf", stage="incoming") == incoming
+            return value(text, "quorate_app_queue_backlog", queue="pdf", stage="waiting") == waiting
 
         return [until(lambda: is_listening(path) and has_it(text := fetch(path, "/metrics")[1]) and text)]
 

@@ -33,7 +33,7 @@ ANSWER_SECONDS: Final = 1.0
 TOLERANCE_SECONDS: Final = 0.1
 """The difference up to which two clocks count as equal."""
 REFERENCE_WORKERS: Final = 3
-"""Each worker compares clocks with this many of the oldest workers. Those compare with all others."""
+"""Each worker compares clocks with this many of the oldest workers. Workers with tasks also compare with each other."""
 FIRST_COMPARISONS_MAX: Final = 4
 """With how many older workers a new worker compares at a time. Each of them commits a stamp for the new connection."""
 
@@ -101,7 +101,8 @@ class ClockComparison:
         if (own := self._table.workers.get(self._own_name())) is None:
             workers = []
         elif own not in workers[:REFERENCE_WORKERS]:
-            del workers[REFERENCE_WORKERS:]
+            with_tasks = self._table.workers_with_tasks
+            workers[REFERENCE_WORKERS:] = with_tasks if own in with_tasks else ()
         peers = {worker.name: worker.session for worker in workers if worker is not own}
         self._compare_at = {peer: self._compare_at.get(peer, -math.inf) for peer in peers.items()}
         self._offsets.replace({name: offset for name, offset in self._offsets.by_worker.items() if name in peers})
