@@ -145,7 +145,9 @@ class RequestHandler:
                     raise Moved("the workers that have tasks have changed; try again")
                 return await self._counts.serve(request)
             case ReadAgain(keys):
-                return self._hints and self._hints.receive(keys)
+                if self._hints is not None:
+                    self._hints.receive(keys)
+                return None
             case _ if isinstance(request, DeskRequest):
                 return await self._desk.serve(request)
             case Prepare():

@@ -16,7 +16,7 @@ from quorate.app.common.batches import in_batches
 from quorate.app.history import eraser
 from quorate.app.history.oldest import EndedRun
 from quorate.app.history.requests import EraseRuns, split_by_slot
-from quorate.app.placement.table import advise_worker, explain_undeclared
+from quorate.app.placement.table import explain_undeclared
 from quorate.errors import Indeterminate, NotHappened, QuorateError, Rejected, Unreachable
 
 __all__ = ["erase_runs", "erase_task"]
@@ -60,7 +60,7 @@ async def _ask_owner(admin: Admin, request: EraseRuns) -> dict[str, str]:
     workflow, table = request.address.component, admin.table
     # Fail at once if no worker can own the slot. Otherwise each request would wait for its timeout.
     if not table.workers:
-        raise Unreachable(f"no worker runs, and only a worker can erase a run of {workflow}: {advise_worker()}")
+        raise Unreachable(f"no worker runs, and only a worker can erase a run of {workflow}: start one")
     if table.is_undeclared(workflow):
         raise Unreachable(explain_undeclared(workflow, admin.name))
     if reason := table.explain_no_host(workflow):

@@ -82,7 +82,7 @@ class RunChanges:
         if self._reader.is_task(workflow):
             return not self._reader.is_unattended(workflow)
         if not self._reader.admin.table.workers:  # otherwise each request would wait for its timeout
-            raise NoWorker(f"no worker runs, and only a worker can change a run of {workflow}: {advise_worker()}")
+            raise NoWorker(f"no worker runs, and only a worker can change a run of {workflow}: start one")
         return True
 
     async def status(self, workflow: str, id: str) -> WorkflowStatus:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, cast
+from typing import Final, Literal, cast
 
 from quorate.app.common.batches import read_each
 from quorate.app.core.records.head import decode_head
@@ -25,6 +25,7 @@ RUN_KEYS: Final = 3
 """The number of rows that every ended run has: its head, its status in the index, and the reminder of its erasure."""
 TASK_KEYS: Final = 4
 """The number of keys of an ended task: its row, its status in the index, and up to two times of erasure."""
+_ENDED: Final[tuple[Literal["completed", "canceled", "failed"], ...]] = (*ERASABLE_STATUSES, "failed")
 ROW_BYTES: Final = 120
 """The approximate size of a row without its value."""
 
@@ -69,7 +70,7 @@ async def add_task_history(
         backlog[task].history_since = min((row.ended for row in rows if row.ended is not None), default=None)
 
     async def add_sizes(task: str) -> None:
-        for status in *ERASABLE_STATUSES, "failed":
+        for status in _ENDED:
             if (runs := counts[task].by_state.get(status)) and (rows := await read_oldest(task, status)):
                 size = TASK_KEYS * ROW_BYTES + sum(len(encode_row(row)) for row in rows) // len(rows)
                 backlog[task].history += (HistorySize(status, runs, runs * TASK_KEYS, runs * size),)
