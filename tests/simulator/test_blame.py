@@ -14,7 +14,7 @@ CASES = {
     # With has_bystander, the second worker executes no task of the queue.
     "cancel-misses-executor": (
         "a cancel reaches the executor",
-        [*STARTS, Event(0.9, "pause", worker=1, seconds=0.1), *(Event(1, "cancel", run=run) for run in RUNS)],
+        [*STARTS, Event(0.9, "pause", worker=1, seconds=0.1), *(Event(1, "cancel", run=run, via=0) for run in RUNS)],
     ),
     "priorities-are-reversed": ("higher priorities go first", [Event(0, "kill", worker=2, down=30.0), *STARTS]),
 }
@@ -23,7 +23,7 @@ CASES = {
 @pytest.mark.parametrize("bug", CASES)
 def test_bug_is_seen_beside_the_fault_of_a_bystander(bug):
     rule, events = CASES[bug]
-    task = Node("task", [Node("step", seconds=3)], slots=1)
+    task = Node("task", [Node("step", seconds=3)])
     story = Story({"T": task}, events, queues={"has_bystander": True}, workers=3)
     assert not judge(story).violations
     with applied(MUTATIONS[bug]):

@@ -2,10 +2,8 @@
 
 import pytest
 
-from quorate.app.health import status
-from quorate.app.tasks.dispatch import timers
-from quorate.app.tasks.dispatch.messenger import Messenger
-from quorate.app.workflows.attempts.handover import RemoteAttempt
+from simulator.bugs.mutations import Edit, Mutation, applied
+from simulator.bugs.planted_bugs import EXECUTOR
 from simulator.playing.play import judge
 from simulator.stories.story import Event, Node, Story
 
@@ -13,8 +11,8 @@ from simulator.stories.story import Event, Node, Story
 def story(sign, plan=("retry later",), delays=(1,) * 8):
     clocks = [Event(0, "jump", worker=0, seconds=sign * 22.5), Event(0, "jump", worker=1, seconds=-sign * 22.5)]
     starts = [Event(12 + n / 1000, "start", run=f"T/r{n}", after=after) for n, after in enumerate(delays)]
-    task = Node("task", [Node("step", plan=plan)], slots=4)
-    knobs = {"tasks.dispatch.windows.LANE_ROWS_MAX": 2}
+    task = Node("task", [Node("step", plan=plan)])
+    knobs = {"tasks.upkeep.BATCH_ROWS": 2}
     return Story({"T": task}, clocks + starts, queues={}, workers=2, seconds=20.0, knobs=knobs)
 
 
@@ -28,14 +26,13 @@ def test_tasks_are_on_time(sign, options):
 
 
 BUGS = {
-    "the dispatcher's clock": ((Messenger, "clock_offset", lambda *_: 0.0), {}, "ends on time"),
-    "the executor's clock": ((RemoteAttempt, "_convert_times", lambda *_: None), {}, "the pause that it asks for"),
-    "a window full of early rows": ((timers, "EARLY_ROWS_MAX", 0), CROWDED, "ends on time"),
-    "silent health": ((status, "_judge_clocks", lambda _: ()), {}, "health agrees"),
+    "ends on time": Edit(EXECUTOR, "now() + self.engine.environment.clock_offsets.median", "now()"),
+    "the pause that it asks for": Edit(EXECUTOR, "if entry.until is not None:", "if False:"),
+    "health agrees": Edit("quorate.app.health.status", 'yield Reason("clock_off"', '_ = Reason("clock_off"'),
 }
 
 
-@pytest.mark.parametrize(("patch", "options", "rule"), BUGS.values(), ids=BUGS)
-def test_laws_see_a_clock_that_is_ignored(patch, options, rule, monkeypatch):
-    monkeypatch.setattr(*patch)
-    assert any(rule in found.rule for sign in (1, -1) for found in judge(story(sign, **options)).violations)
+@pytest.mark.parametrize("rule", BUGS)
+def test_laws_see_a_clock_that_is_ignored(rule):
+    with applied(Mutation(rule, rule, "", (BUGS[rule],))):
+        assert any(rule in found.rule for sign in (1, -1) for found in judge(story(sign)).violations)

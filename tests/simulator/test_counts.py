@@ -10,11 +10,11 @@ from simulator.stories.story import Event, Node, Story
 
 @pytest.mark.parametrize("field", ["incoming", "failed", "stuck", "oldest_wait"])
 def test_law_sees_a_wrong_figure(field, monkeypatch):
-    async def count_one_more(self, arrivals, count=counting._TaskReader.count):
-        counts = await count(self, arrivals)
+    def count_one_more(*arguments, describe=counting._describe):
+        counts = describe(*arguments)
         return msgspec.structs.replace(counts, **{field: getattr(counts, field) + 1})
 
     story = Story({"T": Node("task", [Node("step")])}, [Event(0.1, "enqueue", run="T/e1")], queues={}, workers=1)
     assert not judge(story).violations
-    monkeypatch.setattr(counting._TaskReader, "count", count_one_more)
+    monkeypatch.setattr(counting, "_describe", count_one_more)
     assert {violation.law for violation in judge(story).violations} == {"counts"}

@@ -4,16 +4,12 @@ import pytest
 
 from simulator.bugs.mutations import Edit, Mutation, applied
 from simulator.bugs.old_bugs import OLD_BUGS
-from simulator.machines.world import BOOT_TIME
 from simulator.playing.play import judge
 from simulator.stories.story import Event, Node, Story
-from simulator.subjects import stalls
 from simulator.test_schedules import BUGS as SCHEDULE_BUGS
 
 EDITS = {mutation.name: mutation.edits for mutation in OLD_BUGS}
-IS_LATE = f"__import__('time').monotonic() > {BOOT_TIME + 10}"
 IGNORED_PAUSE = [Edit("quorate.app.limits.server", "0.0 if seconds is None else max(", "0.0 if True else max(")]
-CHOICE = "quorate.app.tasks.dispatch.choice"
 MEMBERSHIP = "quorate.app.placement.membership"
 START = Event(0, "start", run="A/r1")
 
@@ -22,28 +18,13 @@ def story(statements, *events, **settings):
     return Story({"A": Node("workflow", statements, retention=5)}, list(events), **settings)
 
 
-def starts(at):
-    return [Event(at, "start", run=f"T/r{number}") for number in range(9)]
-
-
 CASES = {
-    "a worker that answers gets no stall mark": (
-        [Edit("quorate.app.tasks.dispatch.pings", "verdict.done() and not verdict.result()", IS_LATE)],
-        stalls.build_story(
-            [Event(1, "lag", seconds=0.5), *starts(1), *starts(11)],
-            workers=2, retention=0, knobs={"tasks.dispatch.link.CHECK_SECONDS": 0.005}, latency=0.01,
-        ),
-    ),
-    "a stalled worker stops no queue": (
-        EDITS["roster-ignores-stall-marks"],
-        stalls.build_story([Event(1, "reset"), Event(9, "pause", worker="dispatcher", seconds=4), *starts(9.1)]),
-    ),
-    "within a group, the task that was due first goes first; after an overdue ping": (
-        [Edit(CHOICE, "row := lane.rows[0]", f"row := lane.rows[-1 if {IS_LATE} else 0]")],
+    "within a group, the task that was due first goes first; after a freeze": (
+        EDITS["newest-task-goes-first"],
         Story(
-            {"T": Node("task", [Node("step", seconds=1)], slots=2)},
-            [Event(at, "start", run=f"T/r{at + number}") for at in (0, 12) for number in range(12)],
-            seed=13, workers=2, latency=0.03, seconds=13, queues={"concurrency": 1},
+            {"T": Node("task", [Node("step", seconds=1)])},
+            [Event(1, "pause", seconds=1), *(Event(9 + number / 10, "start", run=f"T/r{number}") for number in range(7))],
+            workers=1, seconds=13, queues={"concurrency": 1},
         ),
     ),
     "no attempt begins before its pause has passed": (

@@ -310,7 +310,7 @@ STORIES = {
             ),
             limit=True,
         )
-        | {"B": Node("workflow", [], slots=2), "T": Node("task", [], slots=2), "U": Node("task", [], slots=2)}
+        | {"B": Node("workflow", [], slots=2), "T": Node("task", []), "U": Node("task", [])}
         | {"C": Node("workflow", [Node("step", seconds=3, plan=("pause the pool", "crash"))], slots=4)},
         [
             Event(0, "result", run="A/r1"), Event(0, "fail_reads", cue="commit"), Event(0, "result", run="U/q4", via=0),
@@ -353,7 +353,7 @@ STORIES = {
             Event(0, "start", run="C/r8"), Event(1, "spoil", cue="commit"), Event(1, "enqueue", run="T/q2"),
             Event(2, "enqueue", run="T/q1"), Event(3, "pause_limit", limit="pool", seconds=3000),
         ],
-        seed=1303, knobs={"tasks.dispatch.choice.LANE_OFFERS_MAX": 1}, pool={"rate": (2, 2.0)},
+        seed=1303, pool={"rate": (2, 2.0)},
     ),
     "the judge does not know that a repeated end() may find its run erased": Story(
         workflow(Node("sleep", seconds=30), retention=0),
@@ -374,7 +374,7 @@ STORIES = {
     ),
     "the judge forgets that the first ping to a worker waits for its stamp": Story(
         workflow()
-        | {"B": Node("workflow", []), "C": Node("workflow", []), "T": Node("task", []), "U": Node("task", [], slots=2)},
+        | {"B": Node("workflow", []), "C": Node("workflow", []), "T": Node("task", []), "U": Node("task", [])},
         [], seed=1891, workers=2, commit_latency=0.15, latency=0.03, gate={"rate": (2, 2.0)},
     ),
     "the wait for a direct permit extends the deadline of a start from an outbox": Story(
@@ -410,28 +410,27 @@ STORIES = {
         queues={"concurrency": 1},
     ),
     "the judge forgets that a slow network can make a ping to an owner overdue": Story(
-        {"T": Node("task", [Node("step", seconds=1)], slots=2)},
+        {"T": Node("task", [Node("step", seconds=1)])},
         [Event(0, "start", run=f"T/r{number}") for number in range(12)],
         seed=13, workers=2, latency=0.03, seconds=2, queues={"concurrency": 1},
     ),
     "the judge forgets that an overdue ping also lets a task with a limit be overtaken": Story(
-        {"T": Node("task", [Node("step", seconds=1, limit=True)], slots=2)},
+        {"T": Node("task", [Node("step", seconds=1, limit=True)])},
         [Event(0, "start", run=f"T/r{number}") for number in range(9)],
         seed=241, workers=3, latency=0.03, seconds=2, queues={"concurrency": 2}, pool={"concurrency": 1},
     ),
     "the judge forgets that the first ping of a worker may wait for the write of its token": Story(
-        {"T": Node("task", []), "U": Node("task", [], slots=2)},
+        {"T": Node("task", []), "U": Node("task", [])},
         [], seed=534, workers=2, commit_latency=0.25, latency=0.01, seconds=1,
     ),
     "a second row with the same id wins while the relay skips the first": Story(
-        {"T": Node("task", [], slots=2), "U": Node("task", [], slots=2)},
+        {"T": Node("task", []), "U": Node("task", [])},
         [
             Event(0, "spoil", cue="commit", of="T/r0"), Event(0, "spoil", cue="commit", of="T/r1", fate="refused"),
             Event(0, "enqueue", run="T/r0"), Event(2, "enqueue", run="T/r0"),
             Event(4, "enqueue", run="T/r1"), Event(4.1, "enqueue", run="T/r1"),
         ],
         seed=2500039, store="database", commit_latency=0.15, message_seconds=1.0,
-        knobs={"tasks.intake.relay.TASK_MESSAGES_MAX": 2},
     ),
     "the judge forgets that rows stay in the outbox behind a message that is set aside": Story(
         workflow(),

@@ -6,13 +6,24 @@ from simulator.bugs.mutations import applied
 from simulator.bugs.planted_bugs import PLANTED_BUGS
 from simulator.playing.play import judge
 from simulator.stories.story import Event, Node, Story
-from simulator.subjects import bursts, chains, enqueuing, stalls
+from simulator.subjects import bursts, chains, stalls
 
 MUTATIONS = {mutation.name: mutation for mutation in PLANTED_BUGS}
 START = Event(0, "start", run="A/r1")
 ONLY_ATTEMPT_FAILS = Node("step", seconds=2, attempts=1, plan=("fail",))
 KEPT_FOR_RETENTION = "a run is kept for its retention"
 WITHIN_POLICY = "counted attempts do not exceed the policy"
+
+
+def task_story(step, *events, **settings):
+    """Return a story with one run of a task. It starts when the workers know that there has been no outage."""
+    workflows = {"T": Node("task", [Node("step", **step)], retention=50)}
+    return Story(workflows, [*events, Event(10, "enqueue", run="T/r1")], **{"workers": 2, "seconds": 12} | settings)
+
+
+def during_attempt(action, **options):
+    return Event(0, action, cue="attempt", delay=0.5, **options)
+
 
 STORIES = {
     "the commit of a failure is refused, and a session ends before another failure": (
@@ -33,15 +44,6 @@ STORIES = {
             seconds=1,
         ),
         {"kept-result-forgets-failure": WITHIN_POLICY},
-    ),
-    "more groups wait than fit into a turn": (
-        Story(
-            {"T": Node("task", [Node("step")], retention=0)},
-            [Event(0, "enqueue", run="T/", count=9, group=group) for group in "xyz"],
-            queues={"concurrency": 4}, message_seconds=0.5, seconds=1,
-            knobs=enqueuing.NARROW_RELAY | {"tasks.intake.turns.LANES_PER_TURN": 1},
-        ),
-        {"relay-forgets-next-lane": "groups take turns"},
     ),
     "runs end while the store is crowded, and afterward": (
         Story(
@@ -89,50 +91,57 @@ STORIES = {
         ),
         {"result-expires-during-outage": "an effect is stored once"},
     ),
-    "tasks are started while their dispatcher is frozen": (
+    "a worker comes back with a result, while another one repeats its task": (
+        task_story({"seconds": 2, "plan": ("succeed", "linger")}, during_attempt("cut_off", seconds=20), frozen_seconds=(3,)),
+        {"outcome-ignores-claim": "an outcome needs its claim"},
+    ),
+    "a worker is frozen for longer than its session lasts": (
+        task_story({"seconds": 2}, during_attempt("pause", seconds=12)),
+        {"rescue-ignores-frozen-seconds": "a repeated attempt has a cause"},
+    ),
+    "a worker dies during a task": (
+        task_story({"seconds": 2}, during_attempt("kill")),
+        {"dead-worker-keeps-claim": "a run goes on when the wait for its worker is over"},
+    ),
+    "the answer to a claim is lost": (
+        task_story({}, Event(10, "spoil", cue="claim", seconds=0.0), workers=1),
+        {"lost-claim-is-never-given-back": "an open step is attempted"},
+    ),
+    "a task ignores its cancel": (
+        task_story({"seconds": 3, "is_stubborn": True}, during_attempt("cancel", run="T/r1")),
+        {"cancel-misses-executor": "a cancel reaches the executor", "result-overrides-cancel": "a cancel reaches the code"},
+    ),
+    "a delay ends while the oldest worker is frozen": (
+        stalls.build_story([Event(5, "enqueue", run="T/r1", after=1), Event(5.5, "pause", worker="keeper", seconds=4)]),
+        {"second-keeper-does-nothing": "the pause of a task ends on time, whatever the clocks"},
+    ),
+    "the worker that has won all claims freezes": (
         stalls.build_story(
             [
-                Event(3, "pause", worker="dispatcher", seconds=4),
-                *(Event(3.1, "start", run=f"T/r{number}") for number in range(9)),
+                *(Event(1 + number / 2, "start", run=f"T/r{number}", via=0) for number in range(6)),
+                Event(5, "pause", worker=0, seconds=4), Event(5.1, "enqueue", run="T/last"),
             ],
-            knobs={stalls.MARK_KNOB: 5.0},
+            workers=2,
         ),
-        {"roster-ignores-stall-marks": "a stalled worker stops no queue", "stall-mark-stays": "a stall mark expires"},
+        {"losing-worker-stops-looking": "a stalled worker stops no queue"},
     ),
-    "the author of a stall mark dies": (
-        stalls.build_story(
-            [
-                Event(3, "pause", worker="dispatcher", seconds=2),
-                *(Event(3.1, "start", run=f"T/r{number}") for number in range(6)),
-                Event(6, "kill", worker="dispatcher"),
-            ],
-            workers=2, seconds=7,
+    "a step that has started a task is resumed after hours": (
+        Story(
+            {
+                "A": Node("workflow", [Node("step", starts=1, attempts=1, plan=("fail",), on_exhausted="stuck")]),
+                "B": Node("task", [Node("step")], retention=0),
+            },
+            [START, *(Event(at, "pass_hours") for at in (3, 5)), Event(8, "resume", run="A/r1")],
         ),
-        {"stall-mark-outlives-author": "a stall mark ends with the session of its author"},
+        {"erasure-ignores-origin": "a retry starts no task twice"},
     ),
-    "tasks are enqueued in an idle app whose relay is frozen": (
-        stalls.build_story(
-            [Event(6, "pause", worker="relay", seconds=4), Event(6.1, "enqueue", run="T/", count=6)]
+    "the outcome of a task is slow to reach its parent": (
+        Story(
+            {"A": Node("workflow", [Node("child")]), "B": Node("task", [Node("step", seconds=1)], retention=0)},
+            [START, *(Event(0.5, "spoil", cue="commit", of="A/r1", fate="refused", skip=skip) for skip in range(6))],
+            seconds=20,
         ),
-        {"deputy-does-nothing": "a stalled relay delays only its own runs"},
-    ),
-    "the relay freezes while a failed start is a message, and a second row for that id follows": (
-        stalls.build_story(
-            [
-                *(Event(2, "spoil", cue="commit", of="T/r2", fate="refused", skip=skip) for skip in range(4)),
-                Event(2, "pause", cue="commit", of="T/r2", skip=3, worker="relay", seconds=4),
-                Event(2, "enqueue", cue="commit", run="T/r2", skip=3),
-                Event(3, "enqueue", run="T/r2"),
-            ],
-        ),
-        {"deputy-overtakes-message": "the first row of an id wins"},
-    ),
-    "one worker gets a slow task, and its share of quick ones": (
-        bursts.story_of_tasks(
-            [Event(3, "start", run=f"{bursts.OTHER}/slow"), Event(3.1, "enqueue", run=f"{bursts.QUICK}/", count=6)],
-            other_seconds=2,
-        ),
-        {"start-is-held-behind-slow-task": "no task waits while a worker has room"},
+        {"erasure-ignores-parents": KEPT_FOR_RETENTION},
     ),
     "the start of a run that has got its permit directly is lost": (
         bursts.story_of_runs(

@@ -1,8 +1,10 @@
 """The requests of a large app, counted in simulated time."""
 
+import itertools
+
 import pytest
 
-from quorate.app.tasks.dispatch.dispatcher import QueueDispatcher
+from quorate.app.tasks.execution.loop import ExecutionLoop
 from simulator.generating.generator import generate_with_starts
 from simulator.machines import seam
 from simulator.playing.play import judge
@@ -35,13 +37,14 @@ def test_requests_are_shared_by_many_slots_and_an_idle_app_costs_the_same_at_any
 def test_worker_does_not_poll_in_a_loop_for_tasks_that_it_refuses(monkeypatch):
     """In this story, a worker may execute neither of two tasks that share a limit."""
 
-    async def count_polls(self, poll, serve=QueueDispatcher.poll):
-        if poll.number > 2000:
+    async def count_turns(self, take_turn=ExecutionLoop._take_turn):
+        if next(turns) > 2000:
             raise SystemExit("a worker polls without a pause")
-        return await serve(self, poll)
+        await take_turn(self)
 
-    monkeypatch.setattr(QueueDispatcher, "poll", count_polls)
-    tasks = {task: Node("task", [Node("step", seconds=8, limit=True, concurrency=1)], slots=2) for task in "TU"}
+    turns = itertools.count()
+    monkeypatch.setattr(ExecutionLoop, "_take_turn", count_turns)
+    tasks = {task: Node("task", [Node("step", seconds=8, limit=True, concurrency=1)]) for task in "TU"}
     starts = [Event(0.2 * number, "start", run=f"{task}/q{number}") for number, task in enumerate("TU" * 3)]
     story = Story(tasks, starts, pool={"rate": (2, 1.0)}, queues={"concurrency": 3}, knobs=queues.KNOBS)
     assert not judge(story).violations

@@ -3,41 +3,34 @@
 from simulator.bugs.mutations import Edit, Mutation
 
 ATTEMPT = "quorate.app.workflows.attempts.attempt"
-BACKLOG = "quorate.app.tasks.dispatch.choice"
 CALLER = "quorate.app.calling.caller"
-COMMITS = "quorate.app.workflows.machine.commits"
-DEPUTY = "quorate.app.tasks.intake.deputy"
 DETACHED = "quorate.app.workflows.attempts.detached"
-DISPATCHER = "quorate.app.tasks.dispatch.dispatcher"
 DRIVER = "quorate.app.workflows.operations.driver"
 EARLY = "quorate.app.history.early"
 EMITTER = "quorate.app.workflows.attempts.emitter"
+ENGINE_LOOP = "quorate.app.tasks.execution.loop"
 ERASER = "quorate.app.history.eraser"
-EXECUTION = "quorate.app.tasks.dispatch.execution"
+EXECUTOR = "quorate.app.tasks.execution.executor"
 HANDOVER = "quorate.app.workflows.attempts.handover"
 HAPPENINGS = "quorate.app.workflows.machine.happenings"
-HELD_STARTS = "quorate.app.tasks.dispatch.held_starts"
 INQUIRIES = "quorate.app.workflows.attempts.inquiries"
-INTAKE = "quorate.app.tasks.intake.relay"
-LANES = "quorate.app.tasks.intake.rows"
+LANES = "quorate.app.tasks.execution.lanes"
 LIMIT_SERVER = "quorate.app.limits.server"
-LINK = "quorate.app.tasks.dispatch.link"
 MEMBERSHIP = "quorate.app.placement.membership"
 OLDEST = "quorate.app.history.oldest"
 OUTAGE_WAIT = "quorate.app.calling.outage_wait"
 PATIENCE = "quorate.app.placement.patience"
 PERMITS = "quorate.app.workflows.attempts.permits"
-QUEUES = "quorate.app.tasks.dispatch.worker_queues"
+PRODUCER = "quorate.app.tasks.execution.producer"
 RELAY = "quorate.app.delivery.relay"
 REQUESTS = "quorate.app.workflows.machine.requests"
-ROSTER = "quorate.app.tasks.dispatch.roster"
-ROWS = "quorate.app.workflows.journal.backlog"
+ROW_ERASURE = "quorate.app.tasks.erasure"
 ROW_STARTS = "quorate.app.delivery.row_starts"
-STALL_MARKS = "quorate.app.tasks.dispatch.stall_marks"
 START_SENDER = "quorate.app.delivery.start_sender"
 STEPS = "quorate.app.workflows.machine.steps"
-TURNS = "quorate.app.tasks.intake.turns"
-WINDOWS = "quorate.app.tasks.dispatch.windows"
+TASK_PERMITS = "quorate.app.tasks.execution.permits"
+TRANSITIONS = "quorate.app.tasks.transitions"
+UPKEEP = "quorate.app.tasks.upkeep"
 
 
 def _plant(name, symptom, *edits):
@@ -62,53 +55,56 @@ ATTEMPT_BUGS = (
     ),
 )
 
-DISPATCHER_BUGS = (
+QUEUE_BUGS = (
     _plant(
         "priorities-are-reversed",
         "The waiting task with the lowest priority begins first.",
-        Edit(ROWS, "PRIORITY_MAX - record.priority", "PRIORITY_MAX + record.priority"),
+        Edit(PRODUCER, "sorted(known, reverse=True)", "sorted(known)"),
     ),
     _plant(
         "group-keeps-its-turn",
         "A group with a backlog starves the other groups of its priority.",
-        Edit(BACKLOG, "self._order.move(*split_lane(lane.prefix))", "pass"),
+        Edit(PRODUCER, "self.lanes.turns.advance(rivals, priority, turns[-1])", "pass"),
     ),
     _plant(
-        "reread-forgets-turns",
-        "Whenever a dispatcher reads its tasks again, the group with the oldest task gets a further turn.",
-        Edit(BACKLOG, "self._close(lane, keeps_turn=True)", "self._close(lane)"),
+        "survey-forgets-turns",
+        "Whenever a worker surveys the lanes again, the first group gets a further turn.",
+        Edit(
+            LANES,
+            "self.turns.adopt(survey.turns)\n        lanes = list",
+            "self.turns._last.clear()\n        lanes = list",
+        ),
     ),
     _plant(
-        "new-task-overtakes-backlog",
-        "An owner with room executes a new task itself, although older tasks wait.",
-        Edit(QUEUES, "if rival.has_room_for_backlog():", "if False:"),
+        "newest-task-goes-first",
+        "A new task overtakes the backlog of its group.",
+        Edit("quorate.app.tasks.stores.keys_layout", "(row.due), row.number", "(4e9 - row.due), row.number"),
     ),
     _plant(
-        "full-window-drops-row",
-        "The tasks at the end of a long backlog wait for up to ten minutes while workers are idle.",
-        Edit(WINDOWS, "self.unread = self.rows.pop().position", "self.rows.pop()"),
+        "partial-survey-counts-as-complete",
+        "The tasks in the lanes behind a survey's limit wait while workers are idle.",
+        Edit(LANES, "= tasks, survey.is_complete, survey.mark", "= tasks, True, survey.mark"),
     ),
     _plant(
-        "dead-worker-keeps-offers",
-        "A task never begins if a worker dies between getting its offer and taking it.",
-        Edit(DISPATCHER, "self._withdraw_offers(self._pollers.pop(session))", "del self._pollers[session]"),
+        "idle-worker-misses-row",
+        "A task that is stored just when the workers become idle waits for the next one.",
+        Edit(
+            LANES,
+            "wait_for_rows(tasks, self._mark)",
+            "wait_for_rows(tasks, (await self._store.survey(tasks, None, 1)).mark)",
+        ),
     ),
     _plant(
-        "failed-poll-loses-report",
-        "A task waits for up to ten minutes if its owner has briefly failed to reach the dispatcher.",
-        Edit(LINK, "self._stale |= stale | dict.fromkeys(row.task for row in changes)", "self._stale |= stale"),
+        "lost-attempt-loses-position",
+        "A task whose worker has died waits behind all tasks that were started after it.",
+        Edit(TRANSITIONS, "lost_at=now)", "lost_at=now, due=now)"),
     ),
 )
 
-TOKEN_BUGS = (
-    _plant(
-        "token-is-not-stored",
-        "The death of a task's owner repeats an attempt that runs in another worker.",
-        Edit(REQUESTS, "if event.runner is not None:", "if False:"),
-    ),
+HANDOVER_BUGS = (
     _plant(
         "network-error-voids-token",
-        "A task is repeated if its owner briefly cannot reach the executor, whose session is alive.",
+        "A step is repeated if its run's new owner briefly cannot reach the former one, whose session is alive.",
         Edit(
             HANDOVER,
             "type=Collected)\n            await self._engine.watcher.change(RETRY_SECONDS)",
@@ -117,22 +113,8 @@ TOKEN_BUGS = (
     ),
     _plant(
         "fetched-outcome-is-forgotten",
-        "A finished task is repeated if its owner fetches the outcome, but fails to store it.",
+        "A finished step is repeated if its run's new owner fetches the outcome, but fails to store it.",
         Edit(DETACHED, "fault = None if", "self.forget(request.token)\n        fault = None if"),
-    ),
-    _plant(
-        "cancel-misses-executor",
-        "A cancel or a deadline does not interrupt a task that runs in another worker than its owner.",
-        Edit(DETACHED, "if request.cancel:", "if False:"),
-    ),
-    _plant(
-        "lost-attempt-loses-position",
-        "A task whose executor has died waits behind all tasks that were started after it.",
-        Edit(
-            COMMITS,
-            '"waiting", (entry and entry.until) or due)',
-            '"waiting", run.now if open_step.is_inherited else (entry and entry.until) or due)',
-        ),
     ),
 )
 
@@ -154,13 +136,8 @@ LIMIT_BUGS = (
     ),
     _plant(
         "limited-task-ignores-priority",
-        "An urgent task waits at its limit behind the tasks that were offered before it.",
-        Edit(EXECUTION, "group, priority, time_of(name)", "group, 0, time_of(name)"),
-    ),
-    _plant(
-        "limited-task-loses-position",
-        "A task waits at its limit behind the steps and tasks of its group that became due after it.",
-        Edit(EXECUTION, "time_of(name), self._changed.set", "time_of(name) + 60, self._changed.set"),
+        "An urgent task waits at its limit behind the tasks that have asked before it.",
+        Edit(TASK_PERMITS, "group, priority, now, self._wake", "group, 0, now, self._wake"),
     ),
 )
 
@@ -219,38 +196,8 @@ ABSENCE_BUGS = (
 
 RELAY_BUGS = (
     _plant(
-        "valid-row-is-set-aside",
-        "No enqueued task runs, because the relay sets each row aside.",
-        Edit(INTAKE, "start.version != VERSION", "start.version == VERSION"),
-    ),
-    _plant(
-        "relay-loses-wake-up",
-        "A task that is enqueued just when the relay becomes idle waits for the next enqueue.",
-        Edit(INTAKE, "True, revision)", "True, (await self._client.range(prefix=INCOMING)).revision)"),
-    ),
-    _plant(
-        "relay-takes-no-turns",
-        "The rows of a task wait for a burst of another task.",
-        Edit(
-            TURNS,
-            "self._unanswered_names = unanswered_names",
-            "self._unanswered_names, self._position = unanswered_names, INCOMING",
-        ),
-        Edit(TURNS, "rows, self._position = [], end_of(last)", "return RowTurn([], False, False, revision)"),
-    ),
-    _plant(
-        "relay-ignores-priority",
-        "An urgent task takes turns with a burst, or waits behind it.",
-        Edit(LANES, "PRIORITY_MAX - priority, group_hash", "PRIORITY_MAX, group_hash"),
-    ),
-    _plant(
-        "relay-ignores-groups",
-        "The task of a small group waits for the burst of another group.",
-        Edit(LANES, "if group else", "if False else"),
-    ),
-    _plant(
         "owner-does-not-check-row",
-        "A late copy of a start runs a task again after its run was erased.",
+        "A late copy of a start starts a workflow again after its run was erased.",
         Edit(ROW_STARTS, " and await self._check_row()", ""),
     ),
     _plant(
@@ -264,8 +211,13 @@ RELAY_BUGS = (
         Edit(ROW_STARTS, ".items() if is_found]", ".items() if False]"),
     ),
     _plant(
+        "erasure-ignores-source",
+        "A task is erased before its row of the outbox is deleted, so the next relay starts it again.",
+        Edit(ROW_ERASURE, "if row.source:", "if False:"),
+    ),
+    _plant(
         "row-is-deleted-before-start-is-durable",
-        "A task is lost if the commit of its start fails.",
+        "A run is lost if the commit of its start fails.",
         Edit(START_SENDER, "if outcome == STARTED:", "if outcome == STARTED or isinstance(outcome, QuorateError):"),
     ),
     _plant(
@@ -273,14 +225,9 @@ RELAY_BUGS = (
         "A signal from an outbox arrives before the start that was sent ahead of it.",
         Edit(
             RELAY,
-            "counts = Counter([(message.component, message.key) for _, message, _ in rows])",
-            "counts = Counter([(message.component, message.key) for _, message, start in rows if start])",
+            "row.message.key) for row in rows])",
+            "row.message.key) for row in rows if row.start])",
         ),
-    ),
-    _plant(
-        "row-overtakes-open-start",
-        "A second row for an id does not wait for the answer to the first one's start, and wins if that fails.",
-        Edit(INTAKE, "if run not in self._starts.open and (", "if ("),
     ),
     _plant(
         "row-overtakes-stored-start",
@@ -291,9 +238,55 @@ RELAY_BUGS = (
 
 BUGS_WITH_STORIES = (
     _plant(
-        "start-is-held-behind-slow-task",
-        "An enqueued task waits in the memory of a busy owner, although another worker has room.",
-        Edit(HELD_STARTS, "if is_passed_over or now > start.held_at + seconds or", "if"),
+        "outcome-ignores-claim",
+        "A worker that comes back stores its result over the attempt that has replaced it.",
+        Edit(EXECUTOR, " or stored.row.claim != self.claimed.row.claim", ""),
+        Edit(ENGINE_LOOP, "execution.note_read(rows.get(key))", "pass"),
+    ),
+    _plant(
+        "rescue-ignores-frozen-seconds",
+        "A task runs twice as soon as its worker loses its session.",
+        Edit(UPKEEP, "if not self._is_awaited(stored.row)", "if True"),
+    ),
+    _plant(
+        "dead-worker-keeps-claim",
+        "A task whose worker has died counts as executing forever.",
+        Edit(UPKEEP, "if not self._is_awaited(stored.row)", "if False"),
+    ),
+    _plant(
+        "lost-claim-is-never-given-back",
+        "A task never begins if the answer to its claim is lost.",
+        Edit(ENGINE_LOOP, "executor.give_back(stored)", "pass"),
+    ),
+    _plant(
+        "cancel-misses-executor",
+        "A cancel or a deadline takes seconds to interrupt a task that runs in another worker.",
+        Edit("quorate.app.tasks.hints", "self._send(old.claim.worker, new.key)", "pass"),
+    ),
+    _plant(
+        "result-overrides-cancel",
+        "A task that ignores its interruption completes in spite of an acknowledged cancel.",
+        Edit(TRANSITIONS, " and (not row.cancel or entry.mark is not None)", ""),
+    ),
+    _plant(
+        "second-keeper-does-nothing",
+        "No delay or pause of a task ends while the oldest worker is frozen.",
+        Edit(UPKEEP, "(0 if keeper.clock.is_manual else 1)", "0"),
+    ),
+    _plant(
+        "losing-worker-stops-looking",
+        "A queue stands still if the worker that has won all recent claims freezes.",
+        Edit(LANES, "min(PAUSE_SECONDS_PER_WORKER * self._count_workers(), PAUSE_SECONDS_MAX)", "60"),
+    ),
+    _plant(
+        "erasure-ignores-origin",
+        "A step that is retried after hours starts its task again.",
+        Edit(ROW_ERASURE, " and repeats[row.origin]", " and False"),
+    ),
+    _plant(
+        "erasure-ignores-parents",
+        "A task is erased before its parent has its outcome.",
+        Edit(ROW_ERASURE, "for row in rows if row.parents}", "for row in rows if False}"),
     ),
     _plant(
         "direct-holder-is-not-checked",
@@ -319,11 +312,6 @@ BUGS_WITH_STORIES = (
         "fetched-result-forgets-failure",
         "A step with attempts=1 runs twice if it fails after its worker has lost a session.",
         Edit(DETACHED, "fault, setback=attempt.setback)", "fault)"),
-    ),
-    _plant(
-        "relay-forgets-next-lane",
-        "If more groups have rows than fit into a turn, the same groups get each turn.",
-        Edit(TURNS, "section.next_lanes[level] = position", "pass"),
     ),
     _plant(
         "early-erasure-takes-failed-runs",
@@ -357,38 +345,13 @@ BUGS_WITH_STORIES = (
         Edit(CALLER, "min(wait.seconds_left, RETENTION_SECONDS)", "0.0"),
         Edit(CALLER, "outgoing.call.sent_at + outgoing.call.extra.retention", "math.inf"),
     ),
-    _plant(
-        "roster-ignores-stall-marks",
-        "A queue stands still while its dispatcher is frozen.",
-        Edit(ROSTER, " worker.name not in self._marked,", ""),
-    ),
-    _plant(
-        "stall-mark-stays",
-        "A worker that has stalled once never dispatches again.",
-        Edit(STALL_MARKS, "op.delete(key)", "op.get(key)"),
-    ),
-    _plant(
-        "stall-mark-outlives-author",
-        "A worker never dispatches again if the worker that has marked it dies.",
-        Edit(STALL_MARKS, ", owned=True", ""),
-    ),
-    _plant(
-        "deputy-does-nothing",
-        "No enqueued task begins while the worker of the relay is frozen.",
-        Edit(DEPUTY, "await self._cover_for(worker)", "pass"),
-    ),
-    _plant(
-        "deputy-overtakes-message",
-        "While the relay is frozen, the second row of an id starts the run, and the first is set aside.",
-        Edit(DEPUTY, " if run not in behind_messages", ""),
-    ),
 )
 """``test_planted_bugs.py`` has a story for each of these, so they need no seed."""
 
 PLANTED_BUGS = (
     *ATTEMPT_BUGS,
-    *DISPATCHER_BUGS,
-    *TOKEN_BUGS,
+    *QUEUE_BUGS,
+    *HANDOVER_BUGS,
     *LIMIT_BUGS,
     *ABSENCE_BUGS,
     *RELAY_BUGS,

@@ -6,9 +6,9 @@ The checks use only Quorate's API, what user code saw, and the stored rows. Belo
 
     once.py   durable_first.py   same_story.py   cancel.py   time.py   permits.py   readers.py   truth.py
                    check the whole history when the story (one test case) is over
-    attempts.py    checks *alone* and *policy*;  queues.py: *bounds*, *order* and *no idle worker*
+    attempts.py    checks *alone* and *policy*;  queues.py: *bounds*, *order*, *no idle worker* and *stalls*
     absences.py    checks the wait for a worker without a session;  keeping.py says which attempts it has to keep
-    stalls.py      checks stall marks, and that a stalled worker delays only its own runs
+    claims.py      checks the claims and the ends in the rows of tasks
     limit_order.py checks *order* for steps, and for tasks with a limit
     progress.py    finds overdue work after the faults have ended, and runs that are stuck without a valid reason
     audit.py       compares status, listings, health and limits with the rows, for *truth* and *permits*
@@ -28,6 +28,7 @@ from simulator.laws import (
     arrival,
     attempts,
     cancel,
+    claims,
     due_times,
     durable_first,
     limit_order,
@@ -39,7 +40,6 @@ from simulator.laws import (
     readers,
     retention,
     same_story,
-    stalls,
     tasks,
     time,
     transactions,
@@ -61,7 +61,7 @@ def check_history(judge):
         attempts,
         absences,
         queues,
-        stalls,
+        claims,
         limit_order,
         durable_first,
         cancel,

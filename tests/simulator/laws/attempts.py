@@ -27,6 +27,12 @@ def check(judge):
                 yield from _check_policy(judge, first, second)
 
 
+def usual_pause(options, number):
+    """Return the pause after the failure of the attempt with this number, without its jitter."""
+    pause, pause_max = (0.3, 2.0) if "attempts" in options else (1.0, 60.0)
+    return min(pause * 2 ** (number - 1), pause_max)
+
+
 def _check_policy(judge, first, second):
     has_fresh_attempts = first.history.statuses(first.began, second.began) & {"stuck", "failed"}
     if has_fresh_attempts or judge.may_have_lost_result(first, second.began):
@@ -39,8 +45,7 @@ def _check_policy(judge, first, second):
     if is_last or second.number <= first.number:
         text = f"the {second} has the number {second.number}, and follows the failure of number {first.number}"
         yield Violation("policy", "counted attempts do not exceed the policy", text)
-    pause, pause_max = (0.3, 2.0) if "attempts" in options else (1.0, 60.0)
-    shortest = min(pause * 2 ** (first.number - 1), pause_max) * (1 - JITTER)
+    shortest = usual_pause(options, first.number) * (1 - JITTER)
     if second.began - first.ended < shortest - judge.stage.clocks.spread(first.began, second.began):
         text = f"the {second} has begun {second.began - first.ended:.3f} s after a failure"
         yield Violation("policy", "no attempt begins before its pause has passed", text)
@@ -52,5 +57,7 @@ def _has_moved_with_failure(judge, first, second):
     "A stuck run is tried again when its slot gets a new owner" (docs/reference/workflows.md). So a run that is already
     moving stores only the failure of its last attempt, and not that it is stuck.
     """
+    if judge.is_task(first.history):
+        return False
     stored_at = judge.store_history.token_stored_at.get(first.token, math.inf)
     return len({write.process for write in first.history.writes if stored_at <= write.at <= second.began}) > 1

@@ -6,11 +6,9 @@
 import itertools
 import math
 
-from simulator.laws.blame import may_delay_cancel
 from simulator.laws.judge import Violation
 from simulator.laws.model import is_about_canceled_child
 from simulator.laws.queues import hand_out_seconds
-from simulator.stories.program import QUEUED_TASKS
 
 LAW = "cancel"
 ANSWER_SECONDS = 1.0
@@ -29,10 +27,11 @@ def check(judge):
         yield from _check_cancel_has_cause(judge, history, requested_at)
         yield from _check_cancel_overrides_bug(judge, history)
         yield from _check_early_return(judge, history, requested_at)
-        if history.workflow in QUEUED_TASKS:
+        if judge.is_task(history):
             yield from _check_task_is_interrupted(judge, history, requested_at)
         record = next((write.record for write in history.writes if write.status == "running"), None)
-        if record and not record.repairs and (record.deadline or math.inf) <= max(record.started, record.admitted):
+        is_late = record and (record.deadline or math.inf) <= max(record.started, record.admitted)
+        if is_late and not (record.repairs or judge.is_task(history)):  # claims.py checks the attempts of a task
             yield Violation(LAW, "a deadline ends a run that has not begun", f"{history.name} has begun after it")
         yield from _check_run_is_interrupted(judge, history)
     for model in judge.matching_models():
@@ -160,7 +159,9 @@ def _check_task_is_interrupted(judge, history, requested_at):
     for attempt in judge.witness.attempts:
         has_gone_on = attempt.began <= requested_at and min(attempt.until, attempt.interrupted_at) > due_at
         is_overdue = attempt.history is history and has_gone_on and attempt.has_session(due_at)
-        if is_overdue and not may_delay_cancel(stage, attempt, requested_at, due_at):
+        # The process that stores a cancel tells the executor. If that hint is lost, the executor reads the row later.
+        writers = [write.process for write in history.writes if write.at == requested_at]
+        if is_overdue and not any(stage.had_fault(requested_at, due_at, one) for one in (attempt.process, *writers)):
             yield Violation(LAW, "a cancel reaches the executor", f"the {attempt} has gone on after its cancel")
 
 

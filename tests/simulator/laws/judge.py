@@ -35,6 +35,9 @@ class Judge:
         """
         return any(text in effect for effect in self.witness.closed_effects) and self.story.accounts.get("pipeline")
 
+    def is_task(self, history):
+        return self.story.workflows[history.workflow].kind == "task"
+
     def journal_segments(self):
         """Return the journal segments of all runs.
 
@@ -143,6 +146,8 @@ class Judge:
         end = segment.entries.get("end")
         if end is None or end.write.status != "canceled":
             return False
+        if self.is_task(segment.history):
+            return True  # a task has no run() that could react; claims.py checks its cancel
         earlier_writes = [write for write in segment.history.writes if write.at < end.stored_at]
         return bool(earlier_writes and earlier_writes[-1].status == "queued") or any(
             request.action == "end" and request.run == segment.history.name and request.began <= end.stored_at
@@ -164,7 +169,8 @@ class Judge:
         return [] if self._has_come_from_enqueue(history) else self.other_starts_of(history)
 
     def _has_come_from_enqueue(self, history):
-        return history.writes[0].record.enqueued and any(row.label == history.input for row in self.stage.enqueued_rows)
+        labels = (row.label for row in self.stage.enqueued_rows)
+        return history.writes[0].record.is_unchecked and history.input in labels
 
     def other_starts_of(self, history):
         """Return the time and the options of each start with a run's id and input, except for ``enqueue``."""

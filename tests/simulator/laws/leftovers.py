@@ -24,6 +24,11 @@ def find_in_store(judge):
         if kinds and component != "Branch":
             text = f"{component}/{key.decode()} still has rows: {', '.join(sorted(kinds))}"
             violations.append(Violation(LAW, "no row stays", text))
+    violations += [
+        Violation(LAW, "no row stays", f"the key task-{folder.decode()}/{name.decode()} is left")
+        for folder, name in judge.stage.task_keys.values
+        if folder != b"notes"  # those belong to the app or to a task, and not to a run
+    ]
     workers = list(judge.stage.presence.process_rows.values())
     return violations + [
         Violation(LAW, "no row of a process stays", f"{worker.name} has left one")

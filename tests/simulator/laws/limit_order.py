@@ -59,7 +59,7 @@ def _find_waits(judge, attempts):
                 writes = [write for write in segment.writes if write.at <= attempt.began]
                 runs_since = [write.at for write in writes if write.status == "running"]
                 if runs_since and not any(write.status == "stuck" for write in writes):
-                    due = queues.first_due(judge, attempt.history) if _is_task(judge, attempt) else operation.since
+                    due = queues.first_due(attempt.history) if _is_task(judge, attempt) else operation.since
                     yield Wait(attempt, max(judge.earliest_begin(model, operation), runs_since[0]), due)
                 break
 
@@ -71,8 +71,6 @@ def _has_passed(judge, other, wait, executions):
     if not (wait.since < begin and end < attempt.began and _place_of(judge, other) == _place_of(judge, attempt)):
         return False
     if _is_suspect(attempt) or _is_suspect(other) or not _is_calm(judge, (attempt, other), begin, end):
-        return False
-    if _is_task(judge, attempt) and blame.has_owner_seemed_stalled(judge.stage, attempt.history, begin, other.began):
         return False
     group = _record_of(attempt).group
     if judge.uses_pool(attempt) and "per_group" in judge.story.pool and _record_of(other).group != group:
@@ -96,18 +94,24 @@ def _is_calm(judge, attempts, begin, end):
     """Return whether nothing has disturbed the way of these attempts to their permits."""
     faults = blame.faults_between(judge.stage, begin, end)
     is_disturbed = any(_may_delay(judge, fault, attempt, begin, end) for fault in faults for attempt in attempts)
-    return not (is_disturbed or queues.is_paused_or_moving(judge, attempts[0].step, begin, end))
+    is_moving = judge.stage.had_change_of_workers(begin, end)
+    return not (is_disturbed or is_moving or queues.is_paused(judge, attempts[0].step, begin, end))
 
 
 def _may_delay(judge, fault, attempt, begin, end):
     """Return whether a fault has hit an attempt's worker or owner, or the way to its permit."""
     stage = judge.stage
-    if fault.process is attempt.process or blame.has_hit_owner(stage, fault, attempt.history, end):
+    if fault.process in (None, attempt.process):
+        return True
+    if not _is_task(judge, attempt) and blame.has_hit_owner(stage, fault, attempt.history, end):
         return True
     servers = stage.placement.owners_of_slot(("limit:pool", 0), fault.since, end) if judge.uses_pool(attempt) else ()
-    return fault.process.name in servers or (
-        _is_task(judge, attempt) and queues.may_delay(judge, fault, attempt.history, begin, end)
-    )
+    return fault.process.name in servers
+
+
+def _compete_by_age(judge, first, second):
+    """The runs of one task keep their order, but not toward steps and other tasks (docs/reference/limits.md)."""
+    return first.step == second.step or not (_is_task(judge, first) or _is_task(judge, second))
 
 
 def _check_order(judge, wait, passing, waits):
@@ -122,7 +126,7 @@ def _check_order(judge, wait, passing, waits):
             continue
         elif first.group != second.group:
             turns.setdefault(second.group, []).append(other)
-        elif other in waits and wait.due < waits[other].due - spread:
+        elif other in waits and wait.due < waits[other].due - spread and _compete_by_age(judge, attempt, other):
             yield Violation("order", f"within a group, {subject} that were due first go first", text)
     seconds = queues.hand_out_seconds(judge.story)
     own_turns = [one.began for one in judge.witness.attempts if _record_of(one).group == first.group]

@@ -6,7 +6,7 @@ It also checks that a run is stuck only for a documented reason.
 import itertools
 import math
 
-from simulator.laws import arrival, permits, queues
+from simulator.laws import permits, queues
 from simulator.laws.judge import Violation
 from simulator.laws.model import WAITS
 from simulator.laws.rows import find_unrelayed_rows
@@ -126,7 +126,6 @@ def find_due_work(judge):
     ``play.py`` calls this function repeatedly, and reports the candidates that persist for too long.
     """
     due = [*_find_due_rows(judge), *_find_due_requests(judge), *find_unrelayed_rows(judge)]
-    due += arrival.find_unrelayed_rows(judge)
     now = judge.world.now
     due += [
         Violation(LAW, "an attempt ends", f"the {attempt} is running")

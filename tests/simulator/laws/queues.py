@@ -1,19 +1,20 @@
-"""Checks the laws of queues: *bounds*, *order* and *no idle worker*. ``audit.py`` checks *counts*.
+"""Checks the laws of queues: *bounds*, *order*, *no idle worker* and *stalls*. ``audit.py`` checks *counts*.
 
-The last two hold only while it is calm, and not for a task that is being handed out. That takes a few messages and
-commits, so both look only at tasks that have waited for ``hand_out_seconds()``.
+All but the first hold for each worker that no fault has hit, whatever has happened to the others. A claim takes a few
+reads and commits, so they look only at tasks that have waited for ``hand_out_seconds()``.
 """
 
 import itertools
 import math
 from typing import NamedTuple
 
-from simulator.laws import blame
 from simulator.laws.judge import Violation
 from simulator.stories.program import QUEUED_TASKS
 
 PAUSE_SECONDS = 1.0
 """A worker that no fault has hit sees a pause within this time."""
+READING_KNOB = "tasks.stores.keys_moves.MOVE_ROUTES_MAX"
+"""With 0, workers read the rows before they claim them, as on etcd."""
 SAMPLES_MAX = 100
 """At how many moments of one wait the check looks for an idle worker."""
 
@@ -41,32 +42,24 @@ def check(judge):
     yield from _check_bounds(judge)
     executions = find_stays(judge, "executing")
     for wait in find_stays(judge, "waiting"):
-        yield from check_wait(judge, wait, executions)
-
-
-def check_wait(judge, wait, executions):
-    if not has_limit(judge, wait.task):
-        yield from _check_idle_workers(judge, wait, executions)
-        yield from _check_order(judge, wait, executions)
+        if not has_limit(judge, wait.task):
+            yield from _check_idle_workers(judge, wait, executions)
+            yield from _check_order(judge, wait, executions)
 
 
 def find_stays(judge, stage):
-    histories = judge.store_history.histories
+    histories = filter(judge.is_task, judge.store_history.histories)
     return [stay for history in histories for stay in _stays_of(judge, history) if stay.stage == stage]
 
 
-def first_due(judge, history):
+def first_due(history):
     """Return when the first attempt at a task became due."""
-    record = history.writes[0].record
-    rows = judge.stage.enqueued_rows + [row for row in judge.stage.sent_rows if row.options]
-    if record.due and any(row.label == history.input for row in rows):
-        return record.due  # it was due before its row was relayed; arrival.py checks that
-    return record.begins or record.started
+    return history.writes[0].record.due
 
 
 def _stays_of(judge, history):
     writes = [next(same) for _, same in itertools.groupby(history.writes, lambda write: write.stage)]
-    due = first_due(judge, history)
+    due = first_due(history)
     for write, until in zip(writes, [*(write.at for write in writes[1:]), judge.world.now], strict=True):
         if write.stage == "retrying" or write.record.repairs or write.has_retry:
             due = write.record.due
@@ -126,33 +119,17 @@ def _check_bounds(judge):
                 yield Violation("bounds", "a paused task does not begin", f"the {attempt} has begun during a pause")
 
 
-def is_paused_or_moving(judge, task, begin, end):
-    is_paused = any(pause.began <= end and pause.ended >= begin for pause in _pauses_of(judge, task))
-    return is_paused or judge.stage.had_change_of_workers(begin, end)
+def is_paused(judge, task, begin, end):
+    return any(pause.began <= end and pause.ended >= begin for pause in _pauses_of(judge, task))
 
 
-def is_calm(judge, wait, begin, end):
-    """Return whether nothing has disturbed the workers that have a part in handing out a waiting task."""
-    faults = blame.faults_between(judge.stage, begin, end)
-    is_disturbed = any(may_delay(judge, fault, wait.history, begin, end) for fault in faults)
-    return not (is_disturbed or is_paused_or_moving(judge, wait.task, begin, end))
-
-
-def may_delay(judge, fault, history, begin, end):
-    """Return whether a fault has hit a worker that has a part in handing out the task of a run."""
-    stage, queue = judge.stage, queue_of(judge, history.workflow)
-    if blame.has_hit_owner(stage, fault, history, end) or blame.has_hit_dispatcher(stage, fault, queue, end):
-        return True
-    worker = fault.process
-    if worker in stage.workers and has_room(judge, worker, history.workflow, []) and worker.died_at >= history.since:
-        return True  # it may hold the task's offer
-    # An executor keeps a place for another task while it waits for that task's owner.
-    return any(
-        judge.story.workflows[other.workflow].kind == "task"
-        and "running" in other.statuses(min(fault.since, begin), end)
-        and blame.has_hit_owner(stage, fault, other, end)
-        for other in judge.store_history.histories
-    )
+def _may_claim(judge, name, task, begin, end):
+    """Return whether nothing has kept the worker with this name from claiming a task, apart from its room."""
+    stage = judge.stage
+    worker = next(worker for worker in stage.workers if worker.name == name)
+    is_serving = worker.ready_at < begin and end < min(worker.stop_began, worker.died_at)
+    is_disturbed = stage.had_fault(begin, end, worker) or stage.was_drained(worker, begin, end)
+    return is_serving and not (is_disturbed or is_paused(judge, task, begin, end))
 
 
 def tasks_in(judge, worker, executions, begin, end):
@@ -171,32 +148,46 @@ def _check_idle_workers(judge, wait, executions):
     for begin in (wait.since + number * seconds for number in range(SAMPLES_MAX)):
         if (end := begin + 2 * seconds) > wait.until:
             return
-        for worker in judge.stage.workers if is_calm(judge, wait, begin, end) else ():
-            is_serving = worker.ready_at < begin and end < min(worker.stop_began, worker.died_at)
-            if is_serving and has_room(judge, worker, wait.task, tasks_in(judge, worker.name, executions, begin, end)):
+        for worker in (one for one in judge.stage.workers if _may_claim(judge, one.name, wait.task, begin, end)):
+            if has_room(judge, worker, wait.task, tasks_in(judge, worker.name, executions, begin, end)):
                 text = f"{wait.history.name} has waited for {end - wait.since:.2f} s, and {worker.name} has room"
+                if judge.stage.had_fault(begin, end):
+                    yield Violation("stalls", "a stalled worker stops no queue", text)
                 yield Violation("no idle worker", "no task waits while a worker has room", text)
                 return
+
+
+def _has_raced(claim, executions, seconds):
+    """Return whether another worker has claimed a row of the same priority and group just before.
+
+    Where a store cannot move keys, a worker that has lost a claim takes a later row (docs/reference/tasks.md).
+    """
+    lane = claim.record.priority, claim.record.group
+    return any(
+        one.worker != claim.worker and claim.since - seconds < one.since <= claim.since
+        for one in executions
+        if (one.record.priority, one.record.group) == lane
+    )
 
 
 def _check_order(judge, wait, executions):
     """Check the tasks that have overtaken a waiting one, although their workers could have taken that one instead."""
     seconds, turns = hand_out_seconds(judge.story), []
-    # Of two tasks, the older one goes first only if the dispatcher has the lanes of both in memory.
-    has_few_lanes = "tasks.dispatch.choice.TASK_LANES_MAX" in judge.story.knobs
     for other in sorted(executions, key=lambda stay: stay.since):
         begin, end = other.since - seconds, other.since + seconds
         is_rival = queue_of(judge, other.task) == queue_of(judge, wait.task) and not has_limit(judge, other.task)
-        if not (is_rival and wait.since < begin and end < wait.until and is_calm(judge, wait, begin, end)):
+        if not (is_rival and wait.since < begin and end < wait.until):
+            continue
+        if not _may_claim(judge, other.worker, wait.task, begin, end):
             continue
         if other.task != wait.task and "concurrency" in judge.program.steps[wait.task]:
             continue
-        if blame.has_owner_seemed_stalled(judge.stage, wait.history, begin, other.since):
+        if READING_KNOB in judge.story.knobs and _has_raced(other, executions, seconds):
             continue
         text, first, second = f"{other.history.name} has overtaken {wait.history.name}", wait.record, other.record
         if first.priority > second.priority:
             yield Violation("order", "higher priorities go first", text)
-        elif first.priority < second.priority or (has_few_lanes and other.task != wait.task):
+        elif first.priority < second.priority:
             continue
         elif first.group != second.group:
             turns.append(other)
@@ -204,13 +195,8 @@ def _check_order(judge, wait, executions):
             yield Violation("order", "within a group, the task that was due first goes first", text)
     for turn in turns:
         later = [one for one in turns if one.record.group == turn.record.group and one.since > turn.since]
-        if len(later) >= 2 and is_calm(judge, wait, turn.since, later[1].since):
+        if len(later) >= 2 and _may_claim(judge, later[1].worker, wait.task, turn.since, later[1].since):
             begin, end = turn.since - seconds, later[1].since + seconds
-            # A task with a limit uses the turn of its group when it is offered, which may be long before it begins.
-            if not any(
-                begin < one.since and (one.history.since if has_limit(judge, one.task) else one.since) < end
-                for one in executions
-                if one.record.group == wait.record.group
-            ):
+            if not any(begin < one.since < end for one in executions if one.record.group == wait.record.group):
                 text = f"the group of {turn.history.name} has had three turns, and that of {wait.history.name} none"
                 yield Violation("order", "groups take turns", text)

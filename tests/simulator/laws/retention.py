@@ -31,9 +31,14 @@ def _was_crowded(judge, time):
     return any(since <= time <= stage.first_calm(until, seconds) + seconds for since, until in stage.cluster.crowdings)
 
 
+def _min_retention_of(judge, history):
+    seconds = judge.story.workflows[history.workflow].options.get("min_retention")
+    return 0.0 if seconds is None and history.last.record.has_random_id else seconds
+
+
 def _is_spared_without_cause(judge, history):
     stage, last = judge.stage, history.last
-    min_retention = judge.story.workflows[history.workflow].options.get("min_retention")
+    min_retention = _min_retention_of(judge, history)
     if min_retention is None or judge.story.store != "cluster" or last.status not in ("completed", "canceled"):
         return False
     if getattr(last.record, "parents", 0):
@@ -65,6 +70,8 @@ def _may_be_erased(judge, history):
         retention = max(retention, failed_retention)
     if record.status == "failed":
         retention = failed_retention
-    elif options.get("min_retention") is not None and is_delivered and _was_crowded(judge, history.until):
-        retention = min(retention, options["min_retention"])
-    return record.ended + retention <= history.erased_at
+    elif (min_retention := _min_retention_of(judge, history)) is not None:
+        retention = min(retention, min_retention) if is_delivered and _was_crowded(judge, history.until) else retention
+    # The times in the row of a task are those of the app's clock, which no single worker has.
+    spread = judge.stage.clocks.spread(history.last.at, history.until) if judge.is_task(history) else 0.0
+    return record.ended + retention <= history.erased_at + spread

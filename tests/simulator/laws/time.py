@@ -4,8 +4,10 @@ import itertools
 import math
 
 from quorate.errors import RequestTimeout
+from simulator.laws import blame
+from simulator.laws.attempts import JITTER, usual_pause
 from simulator.laws.judge import Violation
-from simulator.laws.queues import find_stays, hand_out_seconds, is_calm
+from simulator.laws.queues import find_stays, hand_out_seconds
 from simulator.recording.witness import RETRY_AFTER_SECONDS
 
 LAW = "time"
@@ -94,17 +96,42 @@ def _check_pauses_of_tasks(judge):
     """Check delays and pauses by the true time. Clocks may differ by any amount, as long as none is set meanwhile."""
     stage, slack = judge.stage, 1.0 + hand_out_seconds(judge.story)
     for stay in (*find_stays(judge, "delayed"), *find_stays(judge, "retrying")):
-        write = next(write for write in stay.history.writes if write.at == stay.since and write.stage == stay.stage)
-        seconds = write.record.due - write.sent_at
+        seconds = _longest_pause(judge, stay)
         begin, end = stay.since - COMPARE_SECONDS, min(stay.until, stay.since + max(seconds, 0.0) + slack)
         is_disturbed = stage.had_slot_moves(begin, end) or any(begin <= at <= end + slack for at in stage.clocks_set_at)
-        if is_disturbed or not is_calm(judge, stay, begin, end):
+        if is_disturbed or not blame.has_sound_keeper(stage, begin, end):
             continue
         if stay.until > end:
             text = f"{stay.history.name} was {stay.stage} for {stay.until - stay.since:.1f} s, not {seconds:.1f} s"
             yield Violation(LAW, "the pause of a task ends on time, whatever the clocks", text)
-        attempts = [one for one in judge.witness.attempts if one.history is stay.history and one.began < stay.since]
-        has_asked = attempts and attempts[-1].how_ended == "retry later" and stay.since - slack < attempts[-1].ended
-        if has_asked and abs(seconds - RETRY_AFTER_SECONDS) > slack:
-            text = f"{stay.history.name} has got a pause of {seconds:.1f} s"
+        attempt, later = (
+            _attempt_before(judge, stay),
+            [write for write in stay.history.writes if write.at >= stay.until],
+        )
+        has_asked = attempt is not None and attempt.how_ended == "retry later" and later and later[0].stage == "waiting"
+        if has_asked and stay.until < attempt.ended + RETRY_AFTER_SECONDS - slack:
+            text = f"{stay.history.name} has got a pause of {stay.until - attempt.ended:.1f} s"
             yield Violation(LAW, "a task gets the pause that it asks for, whatever the clocks", text)
+
+
+def _attempt_before(judge, stay):
+    """Return the attempt that has caused a pause, unless a fault has hit its worker."""
+    attempts = [one for one in judge.witness.attempts if one.history is stay.history and one.began < stay.since]
+    if attempts and not judge.stage.had_fault(attempts[-1].began - COMPARE_SECONDS, stay.since, attempts[-1].process):
+        return attempts[-1] if attempts[-1].ended > stay.since - hand_out_seconds(judge.story) else None
+    return None
+
+
+def _longest_pause(judge, stay):
+    """Return how long a delay or a pause may take. The times in a row are by the app's clock, which no worker has."""
+    write = next(write for write in stay.history.writes if write.at == stay.since and write.stage == stay.stage)
+    attempt = _attempt_before(judge, stay)
+    if attempt is not None and attempt.how_ended == "retry later":
+        return RETRY_AFTER_SECONDS
+    if attempt is not None and attempt.how_ended == "fail":
+        return usual_pause(judge.program.steps[attempt.step], attempt.number) * (1 + JITTER)
+    is_started = any(one.run == stay.history.name and one.action in ("start", "execute") for one in judge.requests)
+    if stay.stage == "delayed" and is_started and not write.record.is_unchecked:
+        return write.record.due - write.record.started
+    # The delay of ``enqueue`` and ``send`` counts by the clock of their caller (docs/guarantees.md).
+    return write.record.due - write.sent_at + judge.stage.clocks.spread(stay.history.since, stay.since)

@@ -9,6 +9,7 @@ then overtake the commit too.
 import asyncio
 import dataclasses
 import math
+import re
 import urllib.parse
 
 from quorate.api.aio_client import Client
@@ -22,10 +23,12 @@ from quorate.store.views import EventKind, Limit, SessionEnd
 from quorate.testing._flow_backend import RigBackend
 from quorate.testing._flow_sessions import RigSession, Sent
 
-STORE_VERSION = 4
+STORE_VERSION = 7
 RETRY_SECONDS = 0.1
 """How often a waiting request checks whether its process is connected again."""
 NORMAL_STORE_BYTES = 1 << 32
+_STAMP = re.compile(rb"![0-9a-f]{4}\x95")
+"""The beginning of a claim."""
 
 
 @dataclasses.dataclass
@@ -42,7 +45,7 @@ class Cluster:
     """The simulated cluster: one real store. The base classes from ``quorate.testing`` refer to it as ``rig``.
 
     ``on_rows(rows, process, sent_at)`` is called for each commit that changes rows of components. ``process`` sent the
-    commit at ``sent_at``. ``fate_of(command, process, cue)`` returns the fault to inject into a write, or None.
+    commit at ``sent_at``. ``fate_of(command, process, cues)`` returns the fault to inject into a write, or None.
     """
 
     def __init__(self, world, latency, commit_latency, on_rows, fate_of):
@@ -61,15 +64,8 @@ class Cluster:
 
         These keys list the app's workers, and the planned and the actual owner of each slot.
         """
-        self.incoming_rows = {}
-        """The task of each row that ``enqueue`` has stored, by the name of the row."""
-        self.row_stored_at = {}
-        """When each of these rows was first stored, also after its deletion."""
-        self.row_deletion_times = []
-        self.stamp_writes = []
-        """For each stamp that a first connection has waited for: its writer, and when it was sent and stored."""
-        self.token_writes = []
-        """The same for the digests of tokens."""
+        self.on_events = lambda events: False
+        """Called with all changes of each command. It returns whether a watch may be waiting for them."""
         self.clients = []
         self.has_local_node = True
         self.outages = []
@@ -101,22 +97,8 @@ class Cluster:
         events = self._changes.collect(1 << 20)
         if rows := [row for event in events if (row := _decode_row(event))]:
             self._on_rows(rows, *self.sender)
-        for folder, writes in ((b"/stamps/", self.stamp_writes), (b"/writers/", self.token_writes)):
-            if any(folder in event.name and event.kind is EventKind.PUT and any(event.value) for event in events):
-                writer, wall_time = self.sender
-                writes.append((writer, self.now - abs(writer.wall_time() - wall_time), self.now))
         placement_events = [event for event in events if b"/live/" in event.name]
-        incoming_events = [event for event in events if b"/incoming/" in event.name]
-        for event in incoming_events:
-            task, _, name = event.name.partition(b"/incoming/")[2].decode().partition("/")
-            if event.kind is EventKind.PUT:
-                self.incoming_rows[name] = task
-                self.row_stored_at.setdefault(name, self.now)
-            else:
-                del self.incoming_rows[name]
-                self.row_deletion_times.append(self.now)
-                self.world.note(f"deletes the row {task}/{name}", self.sender[0])
-        if placement_events or incoming_events:
+        if self.on_events(events) or placement_events:
             for event in placement_events:
                 self.on_placement(event)
             waiting_query_retries, self.waiting_query_retries = self.waiting_query_retries, []
@@ -158,13 +140,12 @@ class Cluster:
         self.apply(commands.set_limits({Limit.STORE_BYTES: size}))
 
 
-def _cue_of(command):
-    """Return the cue that the sending of a command triggers, or None. See ``spelling.CUES``."""
-    if b"/state/" in command:
-        return "commit"
-    if b"/incoming/" in command:
-        return "row" if b"/live/incoming" in command else "deletion"
-    return None
+def _cues_of(command):
+    """Return the cues that the sending of a command triggers. See ``spelling.CUES``."""
+    if b"/task-" not in command:
+        return ["commit"] * (b"/state/" in command)
+    is_claim = b"/task-waiting/" in command and _STAMP.search(command) is not None
+    return ["commit", *["row"] * (b"/live/incoming" in command), *["claim"] * is_claim]
 
 
 def _decode_row(event):
@@ -297,8 +278,7 @@ class Session(RigSession):
         process, world = self.client.process, self._world
         sent = Command(self, command, world.now + timeout)
         sent.sent_at = process.wall_time()
-        cue = _cue_of(command)
-        fate = self.rig.fate_of(command, process, cue) if cue and self.state == "open" else None
+        fate = self.rig.fate_of(command, process, _cues_of(command)) if self.state == "open" else None
         if process.is_dead:
             return sent
         if self.state != "open":
@@ -392,11 +372,14 @@ class Backend(RigBackend):
 
     def range(self, start, end, limit, local, timeout, *, keys_only=False):
         def read(reader):
-            if b"/incoming/" in start and not self._rig.incoming_rows:
+            if (b"/task-lanes/" in start or b"/task-waiting/" in start) and not reader.count(start, end):
                 self._rig.world.on_cue("no rows", "", self._client.process)
             return Rows(*reader.range(start, end, limit=limit), reader.revision)
 
         return self._read(read, timeout)
+
+    def get_existing(self, keys, timeout):
+        return self._read(lambda reader: [row for key in keys if (row := reader.get(key)) is not None], timeout)
 
     def status(self, timeout):
         cluster = self._client.rig

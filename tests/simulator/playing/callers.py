@@ -20,7 +20,8 @@ from quorate.app.admin.run_rows import RunFilter
 from quorate.app.admin.run_search import select_runs
 from quorate.app.admin.runs import control_runs
 from quorate.app.admin.state import address_of
-from quorate.errors import InvalidArgument, NotHappened, QuorateError
+from quorate.app.admin.task_reader import TaskReader
+from quorate.errors import ConfigError, InvalidArgument, NotHappened, QuorateError
 from simulator.playing import incoming
 from simulator.stories.library import Declined, with_options
 from simulator.stories.program import SHARED_ID, SHARED_INPUT
@@ -98,6 +99,8 @@ async def _perform(stage, request):
             request.result = await getattr(Caller(stage, request), request.action)(**request.options)
     except (QuorateError, Declined) as error:
         request.error = error
+        if isinstance(error, ConfigError):
+            world.crashes.append((world.now, f"{request} has raised", error))
     except Exception as error:
         request.error = error
         world.crashes.append((world.now, f"{request} has raised", error))
@@ -150,12 +153,12 @@ class Caller:
         )
 
     async def enqueue(
-        self, run, input=None, count=None, form="new", then=None, group=None, priority=None, after=None, deadline=None
+        self, run, input=None, count=None, then=None, group=None, priority=None, after=None, deadline=None
     ):
         """Enqueue a task; see ``incoming.enqueue``. ``then`` names a request for its id that follows at once."""
         options = {"group": group, "priority": priority, "after": after, "deadline": deadline}
         self._make_input(run, input)
-        await incoming.enqueue(self._stage, self._globals, self._request, run, count, form, options)
+        await incoming.enqueue(self._stage, self._globals, self._request, run, count, options)
         if then is not None:
             submit(self._stage, then, run=run)
 
@@ -223,9 +226,10 @@ class Caller:
     async def erase_runs(self, status="ended"):
         """Erase runs as ``quorate app runs erase`` does. ``items`` gets the name and the status of each."""
         admin = self._stage.admin
-        selection = await select_runs(AppRuns(admin, WorkerReader(admin)), RunFilter(status=status))
+        runs = AppRuns(admin, WorkerReader(admin), TaskReader(admin, None))
+        selection = await select_runs(runs, RunFilter(status=status))
         self._request.items += [(f"{row.workflow}/{row.id}", row.status) for row in selection.examples]
-        await erase_runs(admin, selection, lambda outcome: None)
+        await erase_runs(runs, selection, lambda outcome: None)
 
     async def erase(self, run):
         """Erase the stored state of a key. ``run`` may name a run, or a component's key such as ``Account/a``."""

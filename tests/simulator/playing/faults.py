@@ -5,7 +5,6 @@ import collections
 
 from quorate.app.admin.removal import open_removal
 from quorate.app.placement.table import DRAINS
-from quorate.app.tasks.intake.relay import RELAY
 from quorate.errors import InvalidArgument, QuorateError
 from simulator.machines.app_database import COMMIT_FATES, LATE_SECONDS
 from simulator.subjects import outbox
@@ -24,7 +23,6 @@ FATES = {
 
 After an unknown outcome, Quorate sends a write called a *fence*. The store refuses the commit if the fence came first.
 """
-RELAYS = {"relay": RELAY, "outbox": outbox.RELAY}
 RECOVERY_SECONDS = 6.0
 """How long a worker may need to notice that a fault is over, or that it has lost its session."""
 REMOVAL_ATTEMPTS_MAX = 20
@@ -50,21 +48,18 @@ class Faults:
         """Return the worker that a fault should hit, or None if there is no suitable worker.
 
         ``number`` is an index into the live workers, or "stopping" for a worker that is shutting down. If it is None,
-        choose the worker that triggered the event (``cued_process``), or else the first live worker. A key of
-        ``RELAYS`` stands for the worker that hosts that relay. "dispatcher" is that of the queue "jobs", and "executor"
-        is any other worker.
+        choose the worker that triggered the event (``cued_process``), or else the first live worker. "outbox"
+        stands for the worker that hosts the relay of the outbox, and "keeper" for the first one that does the upkeep.
         """
         workers = self._stage.live_workers()
         if number == "stopping":
             return next(
                 (worker for worker in self._stage.workers if not worker.is_dead and worker not in workers), None
             )
-        if number in ("dispatcher", "executor"):
-            choices = [tenure for worker in workers for tenure in self._stage.dispatchers[worker, "jobs"][-1:]]
-            name = max(choices, key=lambda tenure: tenure.since).worker if choices else ""
-            return next((worker for worker in workers if (worker.name == name) == (number == "dispatcher")), None)
-        if number in RELAYS:
-            owner = self._stage.placement.owners.get((RELAYS[number], 0))
+        if number == "keeper":
+            return next((one for one in self._stage.presence.joined_workers(self._world.now) if one in workers), None)
+        if number == "outbox":
+            owner = self._stage.placement.owners.get((outbox.RELAY, 0))
             return next((worker for worker in workers if worker.name == owner), None)
         if number is None and self.cued_process in workers:
             return self.cued_process
@@ -108,7 +103,7 @@ class Faults:
             self._world.note(f"is drained for {seconds} s", process)
             self.all_ended_at = max(self.all_ended_at, self._world.now + seconds)
             self._stage.note_slot_move(seconds)
-            self._stage.drains.append((self._world.now, self._world.now + seconds))
+            self._stage.drains.append((process, self._world.now, self._world.now + seconds))
             caller.spawn(set_drained(False))
             self._world.after(seconds, lambda: caller.spawn(set_drained(True)))
 
@@ -270,11 +265,10 @@ class Faults:
             self._record_fault(f"sends a commit that {FATES[fate]} ({seconds} s)", self.cued_process, seconds)
 
     def refuse_deletions(self, seconds=4.0):
-        """Let each deletion of rows of ``enqueue`` or of the outbox fail."""
-        stage, until = self._stage, self._record_fault(f"no row can be deleted for {seconds} s", None, seconds)
-        stage.deletions_refused_until = max(stage.deletions_refused_until, until)
-        if stage.app_database is not None:
-            stage.app_database.deletions_refused_until = stage.deletions_refused_until
+        """Let each deletion of rows of the outbox fail."""
+        if (database := self._stage.app_database) is not None:
+            until = self._record_fault(f"no row can be deleted for {seconds} s", None, seconds)
+            database.deletions_refused_until = max(database.deletions_refused_until, until)
 
     def fill_store(self, seconds=2.0):
         def make_room():

@@ -150,7 +150,7 @@ class Director:
         for entry in [entry for entry in self._waiting_events if entry[0].options["cue"] == cue]:
             options = entry[0].options
             prefix = options.get("of", options.get("run", ""))
-            if (f"/state/{prefix}".encode() in subject) if cue == "commit" else subject.startswith(prefix):
+            if (f"/state/{prefix}".encode() in subject) if cue in spelling.WRITE_CUES else subject.startswith(prefix):
                 entry[1] -= 1
                 if entry[1] < 0 and entry in self._waiting_events:
                     self._waiting_events.remove(entry)

@@ -1,7 +1,6 @@
 """Sets up one simulation: the stores, workers that run the real ``app.run()``, and a process that makes requests."""
 
 import asyncio
-import collections
 import dataclasses
 import functools
 import importlib
@@ -11,8 +10,6 @@ import math
 import quorate.app as q
 from quorate.app.admin.connection import open_admin
 from quorate.app.state.key import KeyState
-from quorate.app.tasks.dispatch.pings import Pings
-from quorate.app.tasks.dispatch.roster import Roster
 from quorate.app.workflows.replay.program import StepPolicy
 from quorate.errors import QuorateError
 from simulator.laws.placement import Placement
@@ -22,13 +19,11 @@ from simulator.machines.cluster import Cluster
 from simulator.machines.database import Database, Store
 from simulator.machines.network import Network
 from simulator.machines.world import Process, World
-from simulator.playing import incoming, shortcuts
-from simulator.playing.faults import Fate
+from simulator.playing import shortcuts
 from simulator.recording.clocks import Clocks
 from simulator.recording.presence import Presence
-from simulator.recording.stall_marks import StallMarks
 from simulator.recording.store_history import StoreHistory
-from simulator.recording.tenures import Tenures
+from simulator.recording.task_keys import TaskKeys, name_runs
 from simulator.recording.witness import Witness
 from simulator.stories import attempt_requests, library
 from simulator.stories.accounts import declare_accounts
@@ -99,7 +94,6 @@ class Stage:
         self.story, self.program = story, Program(story)
         self.world = world = World(story.seed, story.pass_seconds)
         seam.install(world)
-        incoming.install()
         shortcuts.install_caches()
         for name, value in story.knobs.items():
             module, _, constant = name.rpartition(".")
@@ -120,14 +114,11 @@ class Stage:
         self.sent_rows = []
         """The messages that callers have written to the outbox table of the app's SQL database."""
         self.enqueued_rows = []
-        self.deletions_refused_until = 0.0
         self.version = story.version
         """The version of the program that workers run if they start from now on."""
         self.workers, self.fault_intervals, self.moves, self.requests = [], [], [], []
         self.drains = []
         self.store_errors = _record_store_errors(world)
-        self.dispatchers = _record_dispatchers(world)
-        self.pings = _record_pings(world)
         StepPolicy.may_end_late = property(self._acts_as_plain)  # see policies.py
         self.clocks_set_at = []
         """The true times at which a clock has jumped."""
@@ -136,7 +127,8 @@ class Stage:
         self.caller = self.admin = None
         self.placement = Placement(self)
         self.presence = Presence(world, self.workers, self._note_wait)
-        self.stall_marks = StallMarks(world, self.workers)
+        self.task_keys = TaskKeys(lambda *change: self.store_history.record_task(*change, *self.cluster.sender))
+        self.cluster.on_events = self.task_keys.record_commit
         self._waits = {}
         self.cluster.on_placement, self.cluster.has_local_node = self._note_placement, story.has_local_node
 
@@ -145,7 +137,6 @@ class Stage:
 
     def _note_placement(self, event):
         self.placement.on_change(event)
-        self.stall_marks.on_change(event, self.cluster.sender[1])
         self.presence.on_change(event, self.cluster.sender[0])
 
     def _note_wait(self, term):
@@ -163,12 +154,11 @@ class Stage:
                 self.placement.check_writer(component, key, process)
         self.store_history.record_commit(rows, process, sent_at)
 
-    def _choose_commit_fault(self, command, process, cue="commit"):
+    def _choose_commit_fault(self, command, process, cues=("commit",)):
         """Trigger the events that wait for a write. Return the fault that they have chosen for it, or None."""
-        self.fate = (
-            Fate("refused", 0.0) if cue == "deletion" and self.world.now < self.deletions_refused_until else None
-        )
-        self.world.on_cue(cue, command if cue == "commit" else "", process)
+        self.fate = None
+        for cue in cues:
+            self.world.on_cue(cue, name_runs(command), process)
         return self.fate
 
     async def _delay_message(self, call, proceed):
@@ -318,14 +308,14 @@ class Stage:
         changes = self._changes_of_workers()
         return any(since <= end and until + self._settling_seconds >= begin for since, until in changes)
 
+    def was_drained(self, worker, begin, end):
+        drains = (drain for drain in self.drains if drain[0] is worker)
+        return any(since <= end and self.postpone(until, self._settling_seconds) >= begin for _, since, until in drains)
+
     def _changes_of_workers(self):
         starts = [(one.started_at, min(one.ready_at, one.died_at)) for one in self.workers[self.story.workers :]]
         stops = [(one.stop_began, one.died_at) for one in self.workers if one.stop_began < math.inf]
-        return starts + stops + self.drains
-
-    def had_move_of(self, history, begin, end):
-        """Return whether a run's slot has been on its way to another worker between ``begin`` and ``end``."""
-        return len(self.placement.owners_of(history, begin - self._settling_seconds, end)) > 1
+        return starts + stops + [(since, until) for _, since, until in self.drains]
 
     @property
     def _settling_seconds(self):
@@ -378,32 +368,6 @@ def _record_store_errors(world):
     for name in ("load", "get", "scan", "scan_page"):
         setattr(KeyState, name, functools.partialmethod(note_read, getattr(KeyState, name)))
     return errors
-
-
-def _record_dispatchers(world):
-    """Return a dict that gets, for each process and queue, the workers that the process takes for the dispatcher."""
-    dispatchers, choose = collections.defaultdict(Tenures), Roster.dispatcher_of
-
-    def note_choice(roster, queue):
-        worker = choose(roster, queue)
-        dispatchers[world.current, queue].pass_to(worker.name, world.now)
-        return worker
-
-    Roster.dispatcher_of = note_choice
-    return dispatchers
-
-
-def _record_pings(world):
-    """Return a dict that gets, for the name of each worker, who has pinged it, and from when until when."""
-    pings, ping = collections.defaultdict(list), Pings._ping
-
-    async def note_ping(self, worker):
-        sender, since = world.current, world.now
-        await ping(self, worker)
-        pings[worker].append((sender, since, world.now))
-
-    Pings._ping = note_ping
-    return pings
 
 
 def _capture_logs(witness):

@@ -6,7 +6,6 @@ import math
 
 import quorate.app as q
 from app.support.large_apps import declare_tasks, is_settled
-from quorate.app.tasks.dispatch.reader import BacklogReader
 from quorate.store import commands
 from quorate.store.views import Limit
 from simulator.machines import cluster, world
@@ -21,10 +20,10 @@ QUIET_SECONDS = 3.0
 class LargeStage(Stage):
     """A stage whose program has only tasks. ``counts`` has the traffic of all processes, without renewals."""
 
-    def __init__(self, tasks, slots):
+    def __init__(self, tasks):
         super().__init__(Story({}, [], workers=0, stop_seconds=30.0))
         self.app = q.App(APP)
-        declare_tasks(self.app, range(tasks), slots=slots)
+        declare_tasks(self.app, range(tasks))
         self.counts = collections.Counter()
         self.cluster.apply(commands.set_limits({Limit.SESSION_KEYS: 100_000}))
         self.cluster.on_placement = self._count_event  # the laws of placement would take longer than the workers
@@ -32,7 +31,6 @@ class LargeStage(Stage):
         self._count_calls(cluster.Session, "submit", "writes")
         for name in ("get", "range", "count"):
             self._count_calls(cluster.Backend, name, "reads")
-        self._count_calls(BacklogReader, "_read", "backlog reads")  # these are among the reads
 
     def globals_of(self, version):
         return {"app": self.app}
@@ -60,9 +58,9 @@ class LargeStage(Stage):
         self.world.run(QUIET_SECONDS)
 
 
-def count_traffic(tasks, slots, workers, callers=1):
+def count_traffic(tasks, workers, callers=1):
     """Return the counts of each part of an app's life. Call this through ``seam.isolated``."""
-    stage, parts = LargeStage(tasks, slots), {}
+    stage, parts = LargeStage(tasks), {}
     table = stage.connect_caller("observer").watcher.table
 
     @contextlib.contextmanager

@@ -28,8 +28,9 @@ _RECORD_DEFAULTS = {
     "ended": None, "patches": (), "cancel": "", "signals": {}, "reason": "", "line": "", "repairs": (), "group": "",
     "is_repairing": False, "deadline": None, "begins": None, "is_queued": False, "limit": "", "admitted": 0.0,
     "has_ignored_cancel": False, "passed": -1, "priority": 0, "stage": None, "due": 0.0, "enqueued": 0.0,
-    "is_cancel_by_parent": False,
+    "is_cancel_by_parent": False, "is_unchecked": False, "has_random_id": False,
 }  # fmt: skip
+_STAGES = ("delayed", "waiting", "executing", "retrying")
 _ENTRY_DEFAULTS = {
     "line": "", "position": 0, "ended": None, "error": None, "until": None, "resumed": 0.0, "shares_commit": False,
     "is_compensation": False, "failures": (), "runner": None, "level": 0, "rounds": 0,
@@ -47,7 +48,9 @@ class Write:
     unread: dict
     """The values of the unread signals, by name."""
     executor: str = ""
-    """For a task, the worker whose token is stored, or else the run's owner."""
+    """For a task, the worker that has the claim."""
+    tokens: frozenset = frozenset()
+    """For a task, the tokens in its row."""
     has_retry: bool = False
     """Whether the journal of a task has the time of a next attempt."""
     suspects: tuple = ()
@@ -226,19 +229,13 @@ class StoreHistory:
         world, head, history = self._world, _read_head(rows), self.history(workflow, id)
         record = head.value and types.SimpleNamespace(**_RECORD_DEFAULTS | head.value)
         if history is not None and (not record or record.started != history.last.record.started):
-            history.until = history.segments[-1].until = world.now
             # A parent may also replace its failed child, and an operator may remove a whole workflow.
-            history.erased_at = math.inf if record or process.name == "caller" else sent_at
-            del self._existing_runs[workflow, id]
-            world.note(f"erases {history.name}", process)
-            world.on_cue("erased", history.name, process)
+            self._record_erasure(history, process, math.inf if record or process.name == "caller" else sent_at)
             history = None
         if not record:
             return
         write = Write(world.now, record, process, sent_at, {})
-        if history is None:
-            self.histories.append(history := RunHistory(workflow, id, world.now))
-            self._existing_runs[workflow, id] = history
+        history = history or self._begin_history(workflow, id)
         if any(kind == "message" for kind, _ in rows):
             history.delivered_at = math.inf
         else:
@@ -246,13 +243,6 @@ class StoreHistory:
         previous = history.last if history.segments else None
         segment = _segment_for_write(history, write)
         entries = _read_journal(rows, head, record)
-        if self._workflows[workflow].kind == "task":
-            _convert_task_journal(workflow, entries)
-            write.executor = next((entry.runner[0] for entry in entries.values() if entry.runner), process.name)
-            write.has_retry = any(entry.until for entry in entries.values())
-            if write.stage not in (None, previous and previous.stage):
-                place = f" in {write.executor}" * (write.stage == "executing")
-                world.note(f"stores {history.name} as {write.stage}{place}", process)
         write.suspects = tuple(entry.name for entry in entries.values() if entry.level or entry.rounds)
         self._record_journal(segment, entries, write)
         for signal in _read_map(rows, head, "signals").values():
@@ -262,6 +252,62 @@ class StoreHistory:
             for number, item in enumerate(batch[1], batch[0]) if name != "." else ():
                 segment.items.setdefault(number, tuple(item) if isinstance(item, list) else _decode(item))
                 self.item_stored_at.setdefault(segment.items[number], world.now)
+        self._note_status(history, previous, write)
+
+    def record_task(self, task, id, row, value, process, sent_at):
+        """Record the row of a task as a run of one step. ``task_keys.py`` has decoded ``row`` from ``value``."""
+        world, history = self._world, self.history(task, id)
+        if history is not None and (row is None or row.incarnation != history.last.record.incarnation):
+            is_replaced = row is not None and history.last.status != "completed"  # by a parent that was resumed
+            is_removed = process.name == "caller" and history.last.record.ended is None
+            self._record_erasure(history, process, math.inf if is_replaced or is_removed else sent_at)
+            history = None
+        if row is not None:
+            self._record_row(history or self._begin_history(task, id), row, value, process, sent_at)
+        world.on_cue("landed", f"{task}/{id}", process)
+
+    def _record_row(self, history, row, value, process, sent_at):
+        world, previous = self._world, history.last if history.segments else None
+        entries = _read_task_journal(row)
+        tokens = frozenset(token.decode() for token in _TOKEN_BYTES.findall(row.input[:5000] + value[:5000]))
+        for token in tokens:
+            self.token_stored_at.setdefault(token, world.now)
+        entry = row.entry or {}
+        write = Write(
+            world.now, _read_task_record(row), process, sent_at, {}, row.claim[0] if row.claim else "", tokens,
+            has_retry=bool(entry.get("until")), suspects=(row.task,) * bool(entry.get("level") or entry.get("rounds")),
+        )  # fmt: skip
+        history.delivered_at = math.inf if row.parents else min(history.delivered_at, world.now)
+        if previous is None:
+            history.segments.append(JournalSegment(history, write.at, None))
+        elif previous.record.ended is not None and row.ended is None:
+            (former := history.segments[-1]).until = write.at
+            repair = row.repairs[-1] if row.repairs != previous.record.repairs else None
+            assert repair is not None, f"{history.name} is open again without a resume()"
+            history.segments.append(
+                JournalSegment(history, write.at, repair, entries={"input": former.entries["input"]})
+            )
+        history.segments[-1].writes.append(write)
+        if write.stage not in (None, previous and previous.stage):
+            world.note(f"stores {history.name} as {write.stage}", process)
+            world.on_cue(write.stage, history.name, process)
+        self._record_journal(history.segments[-1], entries, write)
+        self._note_status(history, previous, write)
+
+    def _begin_history(self, workflow, id):
+        self.histories.append(history := RunHistory(workflow, id, self._world.now))
+        self._existing_runs[workflow, id] = history
+        return history
+
+    def _record_erasure(self, history, process, erased_at):
+        history.until = history.segments[-1].until = self._world.now
+        history.erased_at = erased_at
+        del self._existing_runs[history.workflow, history.id]
+        self._world.note(f"erases {history.name}", process)
+        self._world.on_cue("erased", history.name, process)
+
+    def _note_status(self, history, previous, write):
+        world, record, process = self._world, write.record, write.process
         if previous is None or previous.status != write.status:
             reason = f" at {record.line}" * bool(record.line) + f": {record.reason[:200]}" * bool(record.reason)
             world.note(f"stores {history.name} as {write.status}{reason}", process)
@@ -301,13 +347,35 @@ def _segment_for_write(history, write):
     return history.segments[-1]
 
 
-def _convert_task_journal(task, entries):
-    """Make a task's journal look like a one-step workflow's, and unwrap its input, which maps names to arguments."""
-    order, *_ = entries["input"].value.values()
-    entries["input"].value = order
-    for entry in entries.values():
-        if entry.kind == "step":
-            entry.name, entry.arguments = task, ["0", order["token"]]
+def _read_task_record(row):
+    """Return the fields of a task's row under the names that they have in the record of a workflow's run."""
+    is_open = row.state in _STAGES
+    fields = {name: value for name, value in vars(row).items() if name in _RECORD_DEFAULTS} | {
+        "incarnation": row.incarnation, "epoch": 0, "started": row.enqueued, "parents": len(row.parents),
+        "status": "running" if is_open else row.state, "stage": row.state if is_open else None,
+        "is_queued": row.state == "delayed", "begins": row.due if row.due > row.enqueued else None,
+        "cancel": row.cancel and ("requested" if row.ended is None else "raised"),
+        "is_cancel_by_parent": row.cancel == "parent" and row.state != "completed",
+        "is_unchecked": row.signature is not None,
+    }  # fmt: skip
+    return types.SimpleNamespace(**_RECORD_DEFAULTS | fields)
+
+
+def _read_task_journal(row):
+    """Return the journal that a workflow with one step would have. A task's input maps names to arguments."""
+    order, *_ = _decode(row.input).values()
+    entries = {"input": {"kind": "input", "name": "input", "started": row.enqueued, "value": order}}
+    value = _decode(row.entry["value"]) if row.state == "completed" else None
+    if row.entry is not None:
+        position = int(row.state in ("completed", "failed"))
+        fields = {"name": row.task, "arguments": ["0", order["token"]], "value": value, "position": position}
+        entries[f"{row.task}#1"] = row.entry | fields
+    if row.ended is not None:
+        entries["end"] = {"kind": "end", "name": "end", "ended": row.ended, "value": value, "error": row.error}
+    return {
+        key: types.SimpleNamespace(**_ENTRY_DEFAULTS | {"arguments": None} | entry, key=key)
+        for key, entry in entries.items()
+    }
 
 
 def _read_head(rows):

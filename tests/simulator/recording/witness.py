@@ -56,6 +56,8 @@ class Attempt(Work):
     """
 
     history: object = None
+    wall_time: float = 0.0
+    """When the attempt began, by the wall clock of its process."""
     step: str = ""
     at: str = ""
     last: str = ""
@@ -228,7 +230,7 @@ class Witness(logging.Handler):
             await asyncio.Future()
         attempt = self.begin(
             Attempt, history=histories[-1], step=step, at=at, last=last, step_id=q.step_id(), number=q.attempt(),
-            token=self.token("task" if run is None else step), transaction=sql,
+            token=self.token("task" if run is None else step), transaction=sql, wall_time=process.wall_time(),
         )  # fmt: skip
         is_picky, late_emits = extras.pop("is_picky", False), min(extras.pop("emits_late", False), emits)
         asks = extras.pop("asks", ())

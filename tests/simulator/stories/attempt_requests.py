@@ -60,7 +60,7 @@ async def _ask_task(stage, names, request):
         await (task.queue.resume() if kind == "resume_queue" else task.queue.status())
     else:
         count = 3 if kind == "enqueue_many" else None
-        await incoming.enqueue(stage, names, request, f"{NEXT_TASK}/{id}", count, "new", {})
+        await incoming.enqueue(stage, names, request, f"{NEXT_TASK}/{id}", count, {})
         if kind in ("status", "result"):
             await getattr(task.at(id), kind)()
 

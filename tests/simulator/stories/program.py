@@ -145,7 +145,7 @@ class Program:
         if has_queue := name in QUEUED_TASKS and self.story.queues is not None:
             keywords += f", queue={task.options.get('queue', 'jobs')}"
         self._add(0, "")
-        self._add(0, f"@app.task(slots={task.options.get('slots', 1)}{_keywords(task.options, RETENTIONS)}{keywords})")
+        self._add(0, f"@app.task({(_keywords(task.options, RETENTIONS) + keywords)[2:]})")
         self._add_header(0, name, f"{connection}order: Order")
         self._add(1, f"return await work(None, {name!r}, '0', order.token{body_options})")
         if has_queue and "threads" in self.story.queues:

@@ -3,7 +3,6 @@
 import inspect
 
 from simulator.machines.app_database import COMMIT_FATES
-from simulator.playing import incoming
 from simulator.playing.callers import Caller
 from simulator.playing.faults import FATES, Faults
 from simulator.stories import attempt_requests
@@ -19,7 +18,7 @@ OPTIONS = {
     "workflow": (
         "slots retention failed_retention min_retention limit is_decorated has_enum_name sets_tenant cancels_itself"
     ),
-    "task": "slots retention failed_retention min_retention queue",
+    "task": "retention failed_retention min_retention queue",
     "step": _STEP_OPTIONS,
     "undo": f"how account child is_shared {_STEP_OPTIONS}",
     "call": "account seconds plan takes_order",
@@ -46,12 +45,12 @@ PLAN_WORDS = (
     "return a huge result", "decline with a huge error", "decline with half an emoji",
 )  # fmt: skip
 """What an attempt at a step can do. A step's ``plan`` has one word per attempt; attempts beyond its end succeed."""
-WRITE_CUES = ("commit", "row", "deletion")
-"""A process sends the commit of a key, rows of ``enqueue``, or their deletion. ``Faults.spoil`` can hit these."""
+WRITE_CUES = ("commit", "row", "claim")
+"""A process sends the commit of a key or of tasks, rows of ``enqueue``, or a claim. ``Faults.spoil`` can hit these."""
 CUES = (
     *WRITE_CUES, "landed", "read", "attempt", "attempt ends", "call", "returns", "erased", "absent", "given away",
     "sql begin", "marked", "sql commit", "sql committed", "no rows",
-    "queued", "running", "stuck", "completed", "failed", "canceled",
+    "queued", "running", "stuck", "completed", "failed", "canceled", "delayed", "waiting", "executing", "retrying",
 )  # fmt: skip
 """The moments for which an event can wait with its option ``cue``.
 
@@ -60,7 +59,7 @@ CUES = (
 "returns": ``run()`` ends. "erased": a run is erased. "sql begin", "sql commit" and "sql committed": a step's
 transaction begins, sends its commit, or has committed. "marked": Quorate inserts a step's row into its table
 quorate_marks. "absent" and "given away": a worker has lost its session, or also its attempts. "no rows": a read finds
-that no row of ``enqueue`` is left. The remaining names are statuses, and mean that a run is stored with that status.
+that no task waits. The remaining names are statuses or the stages of a task, and mean that a run is stored with one.
 """
 LIMIT_OPTIONS = ("concurrency", "per_group", "rate", "since", "until", "rate_since")
 """The options of a limit in a story.
@@ -103,8 +102,6 @@ def _check_event(story, event):
     _require_known(
         f"option of {event.action}", options, [*keywords, *TIMING_OPTIONS, *["via"] * hasattr(Caller, event.action)]
     )
-    if "form" in options:
-        _require_known("form of a row", [options["form"]], incoming.FORMS)
     if "cue" in options:
         _require_known("cue", [options["cue"]], CUES)
     if event.action == "spoil":

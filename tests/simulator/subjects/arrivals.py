@@ -21,12 +21,13 @@ FIRST, SECOND = QUEUED_TASKS
 def draw_story(seed, settings):
     """Return a story with a workflow and two short tasks. Its pattern returns the events, and further settings."""
     features = Features(f"{seed}/arrival", {"moves": 1})
-    events, own_settings = _PATTERNS[(seed - SEEDS.start) % len(_PATTERNS)](features)
-    options = {"slots": features.one_of(1, 2, 4), "retention": features.one_of(0, 0, 0, 3)}
-    workflows = {task: Node("task", [Node("step")], **options) for task in QUEUED_TASKS}
-    knobs = settings["knobs"] | enqueuing.draw_knobs(features) | own_settings.get("knobs", {})
+    events, own_settings = (pattern := _PATTERNS[(seed - SEEDS.start) % len(_PATTERNS)])(features)
+    slots, retention = features.one_of(1, 2, 4), features.one_of(0, 0, 0, 3)
+    step = Node("step", seconds=0.5 * (pattern is _backlog))
+    workflows = {task: Node("task", [step], retention=retention) for task in QUEUED_TASKS}
+    knobs = settings["knobs"] | enqueuing.draw_knobs(features)
     if any(event.action == "transact" for event in events):
-        workflows = {"A": Node("workflow", [Node("signal", timeout=1)], **options)} | workflows
+        workflows = {"A": Node("workflow", [Node("signal", timeout=1)], slots=slots, retention=retention)} | workflows
         own_settings["outbox"] = features.maybe(0.5, reuses_numbers=[True], dialect=["postgresql"])
         knobs |= {"database.relay.IDLE_SECONDS": 0.5}
         knobs |= {name: value for name, value in outbox.KNOBS.items() if features.happens(0.3)}
@@ -50,24 +51,24 @@ def _draw_rows(features, begin, end, *, has_outbox=False):
 
 
 def _backlog(features):
-    """An urgent task, a small group and another task follow a burst that takes seconds to relay."""
+    """An urgent task, a small group and another task follow a burst that takes seconds to execute."""
     task, other = features.rng.sample(QUEUED_TASKS, 2)
-    burst = features.maybe(0.6, group=["x"]) | features.maybe(0.2, form=["old"])
+    burst = features.maybe(0.6, group=["x"])
     events = [Event(0.0, "enqueue", run=f"{task}/", count=features.one_of(14, 18), **burst)]
     requests = [
         {"run": f"{task}/urgent", "priority": features.one_of(1, 10)} | features.maybe(0.5, group=["x"]),
         {"run": f"{task}/idle", "priority": -1},
         {"run": f"{task}/small", "group": features.one_of("y", "z")},
-        {"run": f"{task}/last"} | features.one_of(burst, {"form": "old"}, {"group": "w"}),
+        {"run": f"{task}/last"} | features.one_of(burst, {"group": "w"}),
         {"run": f"{other}/other"},
     ]
     events += [Event(features.between(0.1, 0.6), "enqueue", **options) for options in requests]
     fast = {"latency": 0.001, "commit_latency": 0.002, "pass_seconds": 20e-6}
-    return events, fast | {"message_seconds": 0.5, "knobs": enqueuing.NARROW_RELAY}
+    return events, fast | {"queues": {"concurrency": 1}}
 
 
 def _trickle(features):
-    """A row is stored just when the relay finds that it has nothing left to do."""
+    """A row is stored just when a worker finds that no task waits."""
     events = []
     for number in range(4):
         cue = {"cue": "no rows", "of": "", "skip": number % 3} | features.maybe(0.2, delay=[0.01, 0.02])
@@ -76,36 +77,35 @@ def _trickle(features):
     return events, {"latency": 0.01, "commit_latency": 0.002}
 
 
-def _rows_outlast_runs(features, *, has_outbox=False):
+def _rows_outlast_runs(features):
     """Rows cannot be deleted until their runs have ended, and another relay finds them."""
     action = features.one_of("kill", "stop", "end_session")
     events = [
         Event(0.0, "refuse_deletions", seconds=features.one_of(4.0, 8.0)),
-        Event(features.between(2.0, 4.0), action, worker="outbox" if has_outbox else "relay"),
+        Event(features.between(2.0, 4.0), action, worker="outbox"),
     ]
-    return events + _draw_rows(features, 0.0, 1.0, has_outbox=has_outbox), {}
+    return events + _draw_rows(features, 0.0, 1.0, has_outbox=True), {}
 
 
-def _late_copies(features, *, has_outbox=False):
+def _late_copies(features):
     """The starts of a former relay arrive when their runs have come and gone."""
-    relay, seconds = "outbox" if has_outbox else "relay", features.one_of(3.0, 5.0, 9.0)
+    relay, seconds = "outbox", features.one_of(3.0, 5.0, 9.0)
     events = [
-        *[Event(0.0, "enqueue", run=f"{FIRST}/first")] * (not has_outbox),
         Event(2.0, "isolate", worker=relay, seconds=seconds),
         Event(2.8, "pause", worker=relay, seconds=seconds),
         Event(2.8, "end_session", worker=relay),
     ]
-    events += _draw_rows(features, 2.0, 2.1, has_outbox=has_outbox)
-    return events + _draw_rows(features, 3.0, 8.0, has_outbox=has_outbox)[:1], {"workers": features.one_of(2, 3)}
+    events += _draw_rows(features, 2.0, 2.1, has_outbox=True)
+    return events + _draw_rows(features, 3.0, 8.0, has_outbox=True)[:1], {"workers": features.one_of(2, 3)}
 
 
-def _lost_answers(features, *, has_outbox=False):
+def _lost_answers(features):
     """A run is stored, but the relay does not learn of it, and cannot deliver the message that it stores instead."""
-    relay, seconds = "outbox" if has_outbox else "relay", features.one_of(3.0, 8.0, 13.0)
+    relay, seconds = "outbox", features.one_of(3.0, 8.0, 13.0)
     actions = features.one_of(["isolate"], ["isolate", "reset"])
     events = [Event(0.0, action, worker=relay, cue="running") for action in actions]
     events[0].options["seconds"] = seconds
-    return events + _draw_rows(features, 0.1, 0.1, has_outbox=has_outbox), {"workers": 3}
+    return events + _draw_rows(features, 0.1, 0.1, has_outbox=True), {"workers": 3}
 
 
 def _rivals(features, *, has_outbox=False):
@@ -118,14 +118,11 @@ def _rivals(features, *, has_outbox=False):
         for at in (4.0 * number + 0.1, 4.0 * number + features.one_of(0.2, 0.8, 0.8, 1.8)):
             signals = features.maybe(0.5 * number, signals=[True])
             events.append(Event(at, "transact", starts=run, **signals) if has_outbox else Event(at, "enqueue", run=run))
-        if number == 0 and not has_outbox:  # in the pause before the first one's message is sent again
-            events[-1].options |= {"cue": "commit", "delay": features.one_of(0.01, 0.03)}
-            events[-1].at = 1.8
     return events, {"message_seconds": 1.0}
 
 
 def _faults(features, *, has_outbox=False):
-    """The commit of a start fails, and other faults hit the relay or an owner."""
+    """The commit of a start fails, and other faults hit the relay or a worker with its run."""
     plot, events = Plot(features, 4.0), _draw_rows(features, 0.1, features.one_of(0.2, 3.0), has_outbox=has_outbox)
     plot.runs = [event.options.get("run") or event.options["starts"] for event in events]
     events += [plot.commit_fault(0.0, features.one_of(*plot.runs)), plot.fault(features.pick(FAULTS))]
@@ -137,6 +134,8 @@ def _faults(features, *, has_outbox=False):
     return events, features.maybe(0.3, message_seconds=[0.1, 1.0])
 
 
-_MISHAPS = (_rows_outlast_runs, _late_copies, _lost_answers, _rivals, _faults)
-_MISHAPS_OF_OUTBOX = [functools.partial(pattern, has_outbox=True) for pattern in _MISHAPS]
-_PATTERNS = (_backlog, _trickle, *_MISHAPS, _rivals, _backlog, _faults, *_MISHAPS_OF_OUTBOX, _lost_answers)
+_FROM_OUTBOX = (
+    _rows_outlast_runs, _late_copies, _lost_answers, functools.partial(_rivals, has_outbox=True),
+    functools.partial(_faults, has_outbox=True),
+)  # fmt: skip
+_PATTERNS = (_backlog, _trickle, _rivals, _faults, *_FROM_OUTBOX)

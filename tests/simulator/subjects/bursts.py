@@ -1,4 +1,4 @@
-"""Generates small stories about work that skips a queue: held starts of quick tasks, and free permits of a limit.
+"""Generates small stories about quick work: tasks that are claimed in batches, and free permits of a limit.
 
 Both need a calm app and short steps, which independent random choices rarely give. A fault then hits the short way.
 """
@@ -11,14 +11,14 @@ SEEDS = range(10_000_000, 10_000_040)
 """From the first of these seeds on, even ones have tasks, and odd ones have runs with a limit."""
 QUICK, OTHER = QUEUED_TASKS
 BURST_AT = 3.0
-"""By this time, the relay runs, and a limit grants its permits directly."""
+"""By this time, the workers are idle, and a limit grants its permits directly."""
 _FAULTS = ("kill", "kill", "stop", "drain", "pause", "end_session", "reset", "isolate", "cut_off", "spoil", "spoil")
 
 
 def story_of_tasks(events, *, seconds=0.004, other_seconds=0.004, **settings):
     """Return a story with two tasks of one queue, whose attempts take so many seconds."""
     workflows = {
-        task: Node("task", [Node("step", seconds=duration)], slots=4, retention=3)
+        task: Node("task", [Node("step", seconds=duration)], retention=3)
         for task, duration in ((QUICK, seconds), (OTHER, other_seconds))
     }
     settings = {"workers": 2, "seconds": 8.0, "queues": {"concurrency": 1}} | settings
@@ -55,7 +55,6 @@ def _draw_tasks(features, settings):
     events += [Event(BURST_AT + 0.05, features.one_of("pause_queue", "join"))] * features.happens(0.3)
     events += [_draw_fault(features, f"{QUICK}/", 10) for _ in range(features.one_of(0, 0, 1, 2))]
     queues = {"concurrency": features.one_of(1, 1, 2)} | features.maybe(0.15, has_bystander=[True], threads=[1])
-    settings["knobs"] |= features.maybe(0.5, **{"delivery.start_sender.BUSY_STARTS": [2]})
     return story_of_tasks(events, other_seconds=features.one_of(0.004, 0.3, 1.5), queues=queues, **settings)
 
 

@@ -13,8 +13,8 @@ def build_story(kind, step, events, **settings):
     """Return a story with one run of a "task" or "workflow", whose only step has the options ``step``."""
     name = QUEUED_TASKS[0] if kind == "task" else "A"
     workflows = {
-        name: Node(kind, [Node("step", **step)], slots=2, retention=600),
-        NEXT_TASK: Node("task", [Node("step")], slots=2, retention=600, queue="other"),
+        name: Node(kind, [Node("step", **step)], retention=600, **{"slots": 2} if kind == "workflow" else {}),
+        NEXT_TASK: Node("task", [Node("step")], retention=600, queue="other"),
     }
     settings = {"workers": 2, "seconds": 5.0, "queues": {}, "accounts": {}} | settings
     return Story(workflows, [*events, Event(0.0, "start", run=f"{name}/r1")], **settings)

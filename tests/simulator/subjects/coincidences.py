@@ -21,7 +21,8 @@ def draw_story(seed, settings):
     kind = "task" if len(steps) == 1 and features.happens(0.4) else "workflow"
     settings = settings | {"seed": seed, "seconds": SETTLED_SECONDS + 3, "workers": features.one_of(2, 2, 3)}
     events = [*events, Event(SETTLED_SECONDS, "start", run=RUN)]
-    return Story({"A": Node(kind, steps, slots=2, retention=50)}, events, **settings | own_settings)
+    slots = {"slots": 2} if kind == "workflow" else {}
+    return Story({"A": Node(kind, steps, **slots, retention=50)}, events, **settings | own_settings)
 
 
 def _during_attempt(action, delay=0.5, **options):

@@ -6,19 +6,7 @@ from simulator.stories.story import Event, Story
 
 SEEDS = range(2_000_000, 2_000_040)
 """From the first of these seeds on, each story has more rows and faults. Even ones have only queues besides."""
-TURN_KNOB = "tasks.intake.turns.PAGE_ROWS"
-NARROW_RELAY = {
-    TURN_KNOB: 2,
-    "tasks.intake.turns.FIRST_PAGE_ROWS": 2,
-    "tasks.intake.relay.TASK_MESSAGES_MAX": 2,
-    "delivery.relay.OPEN_STARTS_MAX": 2,
-}
-"""With these knobs, a few rows need several turns, and wait for earlier starts."""
-KNOBS = NARROW_RELAY | {
-    "tasks.intake.enqueuing.BATCH_ROWS": 2,
-    "tasks.intake.turns.LANES_PER_TURN": 2,
-    "delivery.relay.SUSPECT_ROWS": 0,
-}
+KNOBS = {"tasks.intake.enqueuing.BATCH_ROWS": 2}
 
 
 def replace_starts(story):
@@ -30,7 +18,7 @@ def replace_starts(story):
         is_task = is_start and story.workflows[event.options["run"].partition("/")[0]].kind == "task"
         if is_task and features.happens(share):
             options = {name: value for name, value in event.options.items() if name != "timeout"}
-            events.append(Event(event.at, "enqueue", **options, **features.maybe(0.15, form=["old"])))
+            events.append(Event(event.at, "enqueue", **options))
             events[-1].options |= {"then": "result"} if event.action == "execute" else {}
         else:
             events.append(event)
@@ -62,20 +50,20 @@ def draw_knobs(features):
 
 def draw_request(features, at, run):
     options = features.maybe(0.2, count=[2, 5], via=[0, 1], priority=[1, -1], group=["x", "y"])
-    options |= features.maybe(0.15, after=[0.3, 2], deadline=[0.3, 4], form=["old", "old", "garbled"])
+    options |= features.maybe(0.15, after=[0.3, 2], deadline=[0.3, 4])
     if "count" not in options:
         options |= features.maybe(0.3, input=[1], then=["status", "cancel", "result"])
     return Event(at, "enqueue", run=run, **options)
 
 
 def draw_fault(features, at):
-    """Return a fault of the relay or of an owner, at a moment between the write of a row and the erasure of its run."""
+    """Return a fault at a moment between the write of a row and the erasure of its run."""
     action = features.one_of("kill", "kill", "pause", "stop", "reset", "end_session", "spoil", "spoil")
     options = {"seconds": features.one_of(0.3, 2.0, 7.0)} if action in ("pause", "spoil") else {}
     if action == "spoil":
-        options["cue"] = features.one_of("row", "commit", "deletion", "deletion")
+        options["cue"] = features.one_of("row", "commit", "claim", "claim")
         options["fate"] = features.one_of("slow", "refused", "lost", "unanswered", "overtaken")
     else:
-        options["cue"] = features.one_of("commit", "running", "deletion", "erased")
-        options |= features.maybe(0.5, worker=["relay"])
+        options["cue"] = features.one_of("commit", "executing", "claim", "erased")
+        options |= features.maybe(0.5, worker=["keeper"])
     return Event(at, action, **options, **features.maybe(0.4, skip=[1, 2]))

@@ -51,7 +51,7 @@ def draw_story(seed, settings):
     if features.happens(0.5):
         workflows["B"] = Node("workflow", _body(features), slots=2)
     workflows["C"] = features.one_of(
-        Node("task", [leaf], slots=2, **kept),
+        Node("task", [leaf], **kept),
         Node("workflow", [*[Node("undo")] * features.happens(0.4), Node("step"), leaf], slots=2, **kept),
     )
     events = [Event(0.0, "start", run="A/r1", **features.maybe(0.1, deadline=[1.0]))]

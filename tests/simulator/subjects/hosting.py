@@ -34,7 +34,7 @@ def draw_story(seed, settings):
     if features.happens(0.7):
         workflows["A"] = Node("workflow", _draw_statements(features, settings), slots=2, retention=50)
     if not workflows or features.happens(0.4):
-        workflows[QUEUED_TASKS[0]] = Node("task", [_draw_step(features, settings)], slots=2, retention=50)
+        workflows[QUEUED_TASKS[0]] = Node("task", [_draw_step(features, settings)], retention=50)
         settings["queues"] = {"concurrency": features.one_of(1, 2, 3)}
     begin, events = features.one_of(0.0, SETTLED_SECONDS), []
     for number in range(features.one_of(2, 3, 4)):

@@ -1,4 +1,4 @@
-"""Adds declared queues to a story: two more tasks, a backlog of their runs, pauses, and faults at their hand-out.
+"""Adds declared queues to a story: two more tasks, a backlog of their runs, pauses, and faults at their claims.
 
 ``laws/queues.py`` checks them. No workflow starts these tasks, so the rest of the story stays as it is.
 """
@@ -11,17 +11,18 @@ from simulator.stories.story import Event, Node, Story
 SEEDS = range(1_000_000, 1_000_068)
 """From the first of these seeds on, a story has nothing but queues. Below it, each odd seed has them too."""
 BUSY_SEEDS = range(1_000_040, 2_000_000, 2)
-"""These seeds have a long backlog, and events that aim at the moments in which a task is handed out."""
+"""These seeds have a long backlog, and events that aim at the moments in which a task is claimed."""
 CROWDED_SEEDS = range(1_000_061, 2_000_000, 2)
 """In these seeds, many steps and tasks wait at one limit, and the workers have room for all of them."""
 KNOBS = {
-    "tasks.dispatch.windows.LANE_ROWS_MAX": 2,
-    "tasks.dispatch.dispatcher.SURVEY_ROWS": 1,
-    "tasks.dispatch.choice.TASK_LANES_MAX": 1,
-    "tasks.dispatch.choice.LANE_OFFERS_MAX": 1,
-    "tasks.dispatch.link.TAKES_MAX": 2,
+    "tasks.execution.lanes.SURVEY_LANES": 1,
+    "tasks.execution.lanes.KNOWN_LANES_MAX": 3,
+    "tasks.execution.completer.BATCH_CHANGES_MAX": 1,
+    "tasks.upkeep.BATCH_ROWS": 1,
+    "tasks.erasure.BATCH_ROWS": 2,
+    "tasks.stores.keys_moves.MOVE_ROUTES_MAX": 0,
 }
-"""With these, a backlog of a few tasks is larger than what a dispatcher keeps in memory."""
+"""With these, a backlog of a few tasks needs several surveys and batches. The last one has rows claimed as on etcd."""
 _PLANS = [("fail",), ("fail",), ("fail",) * 2, ("retry later",), ("decline",), ("give up",)]
 
 
@@ -48,7 +49,7 @@ def _draw_busy_story(features, settings):
     for task in QUEUED_TASKS:
         story.workflows[task].blocks[0][0].options["seconds"] = 2
         story.workflows[task].options.pop("queue", None)
-    draw_events = features.one_of(_draw_late_starts, _draw_lost_messages, _draw_lost_executor)
+    draw_events = features.one_of(_draw_late_starts, _draw_lost_claims, _draw_lost_executor)
     events = sorted([*story.events, *draw_events(features)], key=lambda event: event.at)
     return Story(story.workflows, events, **story.settings)
 
@@ -56,9 +57,7 @@ def _draw_busy_story(features, settings):
 def _draw_crowded_story(features, settings):
     """Return a story without faults, in which most of the work belongs to one group."""
     step = Node("step", seconds=1, limit=True)
-    workflows = {"A": Node("workflow", [step], slots=2)} | {
-        task: Node("task", [step], slots=2) for task in QUEUED_TASKS
-    }
+    workflows = {"A": Node("workflow", [step], slots=2)} | {task: Node("task", [step]) for task in QUEUED_TASKS}
     events = [
         Event(
             features.between(0.0, 4.0), "start", run=f"{features.one_of('A', 'A', *QUEUED_TASKS)}/c{number}",
@@ -74,24 +73,20 @@ def _draw_crowded_story(features, settings):
 
 
 def _draw_late_starts(features):
-    """Return starts that arrive when a worker has just got room, but no offer yet."""
+    """Return starts that arrive when a worker has just got room, and has not claimed yet."""
     return [
         Event(features.between(1.0, 8.0), "start", run=f"{task}/late{number}", cue="attempt ends", of=f"{task}/")
         for number, task in enumerate([*QUEUED_TASKS] * 3)
     ]
 
 
-def _draw_lost_messages(features):
-    """Return faults that hold an owner's messages back after it has stored a start, and then drop them."""
-    events = []
-    for number, task in enumerate([*QUEUED_TASKS] * 3):
-        at, run = 2 * number + features.between(1.0, 2.0), f"{task}/late{number}"
-        events += [
-            Event(at, "start", run=run, priority=1),  # in a short lane, so that no read finds its row by chance
-            Event(at, "isolate", seconds=0.6, cue="landed", of=run),
-            Event(at, "reset", cue="landed", of=run, delay=0.5),
-        ]
-    return events
+def _draw_lost_claims(features):
+    """Return faults after which a worker does not know whether it has claimed a row."""
+    fates = "unanswered", "unanswered", "overtaken", "lost", "slow"
+    return [
+        Event(features.between(0.0, 8.0), "spoil", cue="claim", fate=features.one_of(*fates), seconds=seconds)
+        for seconds in (0.0, 0.3, 2.0)
+    ]
 
 
 def _draw_lost_executor(features):
@@ -131,5 +126,5 @@ def _draw_task(features, story, may_crash):
         options |= {"plan": ("crash",), "is_selective": True}
     if (story.outbox or {}).get("dialect") == "postgresql":
         options |= features.maybe(0.6, transaction=[True])
-    declaration = features.maybe(0.7, slots=[2, 4]) | features.maybe(0.2, queue=["other"])
+    declaration = features.maybe(0.2, queue=["other"])
     return Node("task", [Node("step", **options)], retention=features.one_of(3, 3000, 3000), **declaration)

@@ -5,7 +5,7 @@ from simulator.stories.story import Event, Node, Story
 
 SEEDS = range(12_000_000, 12_000_030)
 """From the first of these seeds on, the stories take the kinds of ``KINDS`` in turn."""
-TASK = Node("task", [Node("step")], slots=2, retention=0)
+TASK = Node("task", [Node("step")], retention=0)
 
 
 def signal(hours=30):
@@ -17,7 +17,7 @@ def signal(hours=30):
 def key(hours=50):
     """A call that starts a task comes again with its key, for another task."""
     events = [Event(at, "call", method="start_task", key=1, arguments=("B",)) for at in (1, 6)]
-    workflows = {"A": Node("workflow", []), "B": Node("task", [Node("step")], slots=2)}
+    workflows = {"A": Node("workflow", []), "B": Node("task", [Node("step")])}
     return workflows, [*events, Event(3, "pass_hours", hours=hours)]
 
 

@@ -43,7 +43,7 @@ def declare(app, retention=0.5, is_task=False):
             raise Declined("today")
 
     if is_task:
-        return {"schedules": app.schedules(), "Tick": app.task(name="Tick", slots=2, retention=retention)(tick)}
+        return {"schedules": app.schedules(), "Tick": app.task(name="Tick", retention=retention)(tick)}
 
     @app.workflow(slots=2, retention=retention)
     class Tick(q.Workflow[Work, None]):

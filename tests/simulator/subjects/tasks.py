@@ -40,7 +40,7 @@ def add_to(story):
     """Return the story with a task, transactional steps and their faults added."""
     rng, (*parents, task) = _Random(f"{story.seed}/tasks"), story.workflows
     workflows = dict(story.workflows)
-    task_options = {name: value for name, value in workflows[task].options.items() if name in ("slots", "retention")}
+    task_options = {name: value for name, value in workflows[task].options.items() if name == "retention"}
     step = rng.step(**rng.maybe(0.7, transaction=[True]), **rng.maybe(0.4, limit=[True]))
     step.options.pop("starts", None)
     workflows[task] = Node("task", [step], **task_options)
