@@ -23,7 +23,7 @@ CASES = {
         EDITS["newest-task-goes-first"],
         Story(
             {"T": Node("task", [Node("step", seconds=1)])},
-            [Event(1, "pause", seconds=1), *(Event(9 + number / 10, "start", run=f"T/r{number}") for number in range(7))],
+            [Event(1, "pause", seconds=1), *(Event(9 + n / 10, "start", run=f"T/r{n}") for n in range(7))],
             workers=1, seconds=13, queues={"concurrency": 1},
         ),
     ),

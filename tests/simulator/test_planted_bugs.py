@@ -92,7 +92,9 @@ STORIES = {
         {"result-expires-during-outage": "an effect is stored once"},
     ),
     "a worker comes back with a result, while another one repeats its task": (
-        task_story({"seconds": 2, "plan": ("succeed", "linger")}, during_attempt("cut_off", seconds=20), frozen_seconds=(3,)),
+        task_story(
+            {"seconds": 2, "plan": ("succeed", "linger")}, during_attempt("cut_off", seconds=20), frozen_seconds=(3,)
+        ),
         {"outcome-ignores-claim": "an outcome needs its claim"},
     ),
     "a worker is frozen for longer than its session lasts": (
@@ -109,7 +111,10 @@ STORIES = {
     ),
     "a task ignores its cancel": (
         task_story({"seconds": 3, "is_stubborn": True}, during_attempt("cancel", run="T/r1")),
-        {"cancel-misses-executor": "a cancel reaches the executor", "result-overrides-cancel": "a cancel reaches the code"},
+        {
+            "cancel-misses-executor": "a cancel reaches the executor",
+            "result-overrides-cancel": "a cancel reaches the code",
+        },
     ),
     "a delay ends while the oldest worker is frozen": (
         stalls.build_story([Event(5, "enqueue", run="T/r1", after=1), Event(5.5, "pause", worker="keeper", seconds=4)]),

@@ -8,10 +8,12 @@ import sys
 from pathlib import Path
 from unittest import mock
 
-import quorate.app  # noqa: F401  # loads them
+import quorate.app.tasks.engine  # noqa: F401  # loads them
 from quorate.app.model import resources
 
 PACKAGE = "quorate.app.workflows."
+EXECUTOR = "quorate.app.tasks.execution.executor"
+"""It is copied too, because it has a subclass of a compiled class."""
 
 
 class _SourceFinder:
@@ -38,7 +40,7 @@ def _copies():
     originals = {
         name: module
         for name, module in sys.modules.items()
-        if name.startswith(PACKAGE + "machine.") or (name.startswith(PACKAGE) and _is_compiled(module))
+        if name.startswith((PACKAGE + "machine.", EXECUTOR)) or (name.startswith(PACKAGE) and _is_compiled(module))
     }
     sources = {name: Path(module.__file__).with_name(f"{_split(name)[1]}.py") for name, module in originals.items()}
     for name in originals:

@@ -137,7 +137,12 @@ LIMIT_BUGS = (
     _plant(
         "limited-task-ignores-priority",
         "An urgent task waits at its limit behind the tasks that have asked before it.",
-        Edit(TASK_PERMITS, "group, priority, now, self._wake", "group, 0, now, self._wake"),
+        Edit(TASK_PERMITS, "group, priority, due, self._wake", "group, 0, due, self._wake"),
+    ),
+    _plant(
+        "limited-task-loses-position",
+        "A task waits at its limit behind the steps and tasks of its group that became due after it.",
+        Edit(TASK_PERMITS, "due, self._wake)", "due + 60, self._wake)"),
     ),
 )
 

@@ -109,9 +109,20 @@ def _may_delay(judge, fault, attempt, begin, end):
     return fault.process.name in servers
 
 
-def _compete_by_age(judge, first, second):
-    """The runs of one task keep their order, but not toward steps and other tasks (docs/reference/limits.md)."""
-    return first.step == second.step or not (_is_task(judge, first) or _is_task(judge, second))
+def _has_inherited_place(judge, other, due):
+    """Return whether a task may have used a place that its worker has asked for on behalf of a row older than ``due``.
+
+    If another worker takes that row, the next run of the same task, priority and group gets its place at the limit.
+    """
+
+    def lane_of(attempt):
+        return attempt.step, _record_of(attempt).priority, _record_of(attempt).group
+
+    return _is_task(judge, other) and any(
+        one.process is not other.process and one.began < other.began and queues.first_due(one.history) <= due
+        for one in judge.witness.attempts
+        if lane_of(one) == lane_of(other)
+    )
 
 
 def _check_order(judge, wait, passing, waits):
@@ -126,8 +137,10 @@ def _check_order(judge, wait, passing, waits):
             continue
         elif first.group != second.group:
             turns.setdefault(second.group, []).append(other)
-        elif other in waits and wait.due < waits[other].due - spread and _compete_by_age(judge, attempt, other):
-            yield Violation("order", f"within a group, {subject} that were due first go first", text)
+        elif other in waits and wait.due < waits[other].due - spread:
+            is_excused = other.step != attempt.step and _has_inherited_place(judge, other, wait.due + spread)
+            if not is_excused:
+                yield Violation("order", f"within a group, {subject} that were due first go first", text)
     seconds = queues.hand_out_seconds(judge.story)
     own_turns = [one.began for one in judge.witness.attempts if _record_of(one).group == first.group]
     for group, others in turns.items():

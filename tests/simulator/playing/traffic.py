@@ -5,7 +5,7 @@ import contextlib
 import math
 
 import quorate.app as q
-from app.support.large_apps import declare_tasks, is_settled
+from app.support.large_apps import declare_tasks, declare_workflows, is_settled
 from quorate.store import commands
 from quorate.store.views import Limit
 from simulator.machines import cluster, world
@@ -18,12 +18,16 @@ QUIET_SECONDS = 3.0
 
 
 class LargeStage(Stage):
-    """A stage whose program has only tasks. ``counts`` has the traffic of all processes, without renewals."""
+    """A stage whose program has ``count`` tasks and as many workflows.
 
-    def __init__(self, tasks):
+    ``counts`` has the traffic of all processes, without renewals.
+    """
+
+    def __init__(self, count, slots):
         super().__init__(Story({}, [], workers=0, stop_seconds=30.0))
         self.app = q.App(APP)
-        declare_tasks(self.app, range(tasks))
+        declare_workflows(self.app, range(count), slots)
+        declare_tasks(self.app, range(count))
         self.counts = collections.Counter()
         self.cluster.apply(commands.set_limits({Limit.SESSION_KEYS: 100_000}))
         self.cluster.on_placement = self._count_event  # the laws of placement would take longer than the workers
@@ -58,9 +62,9 @@ class LargeStage(Stage):
         self.world.run(QUIET_SECONDS)
 
 
-def count_traffic(tasks, workers, callers=1):
+def count_traffic(count, slots, workers, callers=1):
     """Return the counts of each part of an app's life. Call this through ``seam.isolated``."""
-    stage, parts = LargeStage(tasks), {}
+    stage, parts = LargeStage(count, slots), {}
     table = stage.connect_caller("observer").watcher.table
 
     @contextlib.contextmanager
