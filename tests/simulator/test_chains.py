@@ -36,11 +36,11 @@ def test_requests_wait_for_a_store_that_is_away_without_the_cluster():
 
 @pytest.mark.parametrize("fate", ["unanswered", "refused", pytest.param("lost", marks=repetition)])
 def test_failed_write_is_repeated_and_takes_effect_once(fate):
-    moments = [{"cue": "row", "skip": 1}, {"cue": "commit", "of": "Account/"}]
+    moments = [{"cue": "row"}, {"cue": "commit", "of": "Account/"}]
     events = [Event(0, "spoil", fate=fate, seconds=0.0, **moment) for moment in moments]
     assert play(["enqueue_many", "add"], events) == ["succeed"]
 
 
 @repetition
 def test_wait_for_an_enqueued_task_does_not_count_an_outage():
-    assert play(["status"], [Event(0, "outage", cue="row", skip=1, delay=0.01, seconds=14)]) == ["succeed"]
+    assert play(["status"], [Event(0, "outage", cue="row", delay=0.01, seconds=14)]) == ["succeed"]

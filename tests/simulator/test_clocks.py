@@ -26,9 +26,9 @@ def test_tasks_are_on_time(sign, options):
 
 
 BUGS = {
-    "ends on time": Edit(EXECUTOR, "now() + self.engine.environment.clock_offsets.median", "now()"),
-    "the pause that it asks for": Edit(EXECUTOR, "if entry.until is not None:", "if False:"),
-    "health agrees": Edit("quorate.app.health.status", 'yield Reason("clock_off"', '_ = Reason("clock_off"'),
+    "the pause that it asks for": Edit(EXECUTOR, "now() + self.engine.environment.clock_offsets.median", "now()"),
+    "ends on time": Edit(EXECUTOR, "if entry.until is not None:", "if False:"),
+    "health agrees": Edit("quorate.app.health.status", "if 2 * len(others) >", "if 0 * len(others) >"),
 }
 
 

@@ -14,7 +14,7 @@ def test_law_sees_a_wrong_figure(field, monkeypatch):
         counts = describe(*arguments)
         return msgspec.structs.replace(counts, **{field: getattr(counts, field) + 1})
 
-    story = Story({"T": Node("task", [Node("step")])}, [Event(0.1, "enqueue", run="T/e1")], queues={}, workers=1)
+    story = Story({"T": Node("task", [Node("step")])}, [Event(0.1, "enqueue", run="T/e1", after=3000)], queues={})
     assert not judge(story).violations
     monkeypatch.setattr(counting, "_describe", count_one_more)
     assert {violation.law for violation in judge(story).violations} == {"counts"}

@@ -11,20 +11,25 @@ from simulator.test_judges import broken_laws
 
 REPLAY = "quorate.app.workflows.replay.replay"
 COMPONENT = "quorate.app.workflows.operations.component"
+TASK_COMPONENT = "quorate.app.tasks.service.component"
 CHILD = Node("child")
 
 
-def canceled(*statements):
-    task = Node("task", [Node("step", seconds=5, is_stubborn=True)])
+def canceled(*statements, kind="task"):
+    child = Node(kind, [Node("step", seconds=5, is_stubborn=True)])
     events = [Event(0, "start", run="A/r1"), Event(1, "cancel", run="A/r1")]
-    return Story({"A": Node("workflow", list(statements)), "B": task}, events)
+    return Story({"A": Node("workflow", list(statements)), "B": child}, events)
 
 
 @pytest.mark.parametrize(
     ("story", "edit"),
     [
         (canceled(Node("undo"), CHILD), Edit(REPLAY, "old_rules.detaches_children(self._record)", "True")),
-        (canceled(Node("undo"), CHILD), Edit(COMPONENT, 'return record.status != "stuck"', "return False")),
+        (canceled(Node("undo"), CHILD), Edit(TASK_COMPONENT, ' and row.state != "stuck"', " and False")),
+        (
+            canceled(Node("undo"), CHILD, kind="workflow"),
+            Edit(COMPONENT, 'return record.status != "stuck"', "return False"),
+        ),
         (
             canceled(Node("finally", [Node("gather", [Node("signal")], [CHILD])], [Node("step")])),
             Edit(REPLAY, "await self._executions.hold_step()", "pass"),
@@ -40,7 +45,8 @@ def canceled(*statements):
     ],
     ids=[
         "child goes on",
-        "compensation does not wait",
+        "compensation does not wait for a task",
+        "compensation does not wait for a workflow",
         "clean-up does not wait",
         "except Exception catches a cancel",
         "child of a clean-up is canceled",

@@ -15,7 +15,7 @@ def hit(action, delay=0.5, **options):
 
 def play(kind, events, step, *, start=0, **settings):
     """Play one run of one step. Return the times at which its attempts have begun, and how they have ended."""
-    program = {"A": Node(kind, [Node("step", **step)], slots=1, retention=50)}
+    program = {"A": Node(kind, [Node("step", **step)], retention=50)}
     settings = {"workers": 2, "seconds": start + 2} | settings
     verdict = judge(Story(program, [*events, Event(start, "start", run="A/r1")], **settings))
     assert verdict.violations == verdict.missed == []

@@ -12,7 +12,7 @@ NO_ORIGIN = Edit(SWEEPS, "return result.origin is not None and", "return False a
 BUGS = {
     "a signal counts twice": (repetitions.signal, Edit(SWEEPS, 'result.role == "signal"', "False")),
     "a task is dropped": (repetitions.key, Edit("quorate.app.runtime.incoming", "not call_id.is_from_key:", "True:")),
-    "a task runs twice": (repetitions.resume, Edit("quorate.app.workflows.journal.retention", " if not is_open}", "}")),
+    "a task runs twice": (repetitions.resume, Edit("quorate.app.tasks.erasure", " and repeats[row.origin]", " and 0")),
     "the call of a step counts twice": (repetitions.resume, NO_ORIGIN),
     "a nested call counts twice": (repetitions.message, NO_ORIGIN),
     "a message is overtaken": (repetitions.message, Edit("quorate.app.delivery.outbox", "policy.keep_order", "False")),

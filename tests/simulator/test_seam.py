@@ -10,6 +10,7 @@ REPLACED = {"time.monotonic", "time.perf_counter", "time.time", "os.urandom"}
 UNREPLACED_MODULES = ("random", "secrets")
 UNREPLACED_NAMES = ("uuid1", "uuid4", "utcnow", "today", "getrandom")
 HARMLESS = {
+    "door/enqueued.py: time.time_ns",  # no story has the data of an earlier release
     "stores/postgres/store.py: time.time_ns",  # never runs in a simulation: database.py replaces this store
 }
 

@@ -18,7 +18,11 @@ TASKS, SLOTS, WORKERS = 130, 16, 4
 def test_requests_are_shared_by_many_slots_and_an_idle_app_costs_the_same_at_any_size():
     small, large = (seam.isolated(count_traffic, tasks, SLOTS, WORKERS) for tasks in (2, TASKS))
     extra = {part: large[part] - small[part] for part in large}
-    # Only the first start has requests for each workflow, because it builds their indexes.
+    # The upkeep looks for the stuck runs of each task after a worker has joined or left.
+    for part, changes in (("start", 3), ("replace", 4), ("kill", 2), ("idle", 0)):
+        assert large[part]["stuck reads"] <= changes * TASKS
+        extra[part]["reads"] -= extra[part]["stuck reads"]
+    # Otherwise only the first start has requests for each workflow, because it builds their indexes.
     assert extra["start"]["writes"] <= 2 * TASKS
     assert extra["start"]["reads"] <= 3 * TASKS
     share = TASKS * SLOTS // WORKERS

@@ -98,8 +98,8 @@ def _check_pauses_of_tasks(judge):
     for stay in (*find_stays(judge, "delayed"), *find_stays(judge, "retrying")):
         seconds = _longest_pause(judge, stay)
         begin, end = stay.since - COMPARE_SECONDS, min(stay.until, stay.since + max(seconds, 0.0) + slack)
-        is_disturbed = stage.had_slot_moves(begin, end) or any(begin <= at <= end + slack for at in stage.clocks_set_at)
-        if is_disturbed or not blame.has_sound_keeper(stage, begin, end):
+        is_clock_set = any(begin <= at <= end + slack for at in stage.clocks_set_at)
+        if is_clock_set or stage.had_change_of_workers(begin, end) or not blame.has_sound_keeper(stage, begin, end):
             continue
         if stay.until > end:
             text = f"{stay.history.name} was {stay.stage} for {stay.until - stay.since:.1f} s, not {seconds:.1f} s"

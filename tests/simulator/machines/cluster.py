@@ -145,7 +145,8 @@ def _cues_of(command):
     if b"/task-" not in command:
         return ["commit"] * (b"/state/" in command)
     is_claim = b"/task-waiting/" in command and _STAMP.search(command) is not None
-    return ["commit", *["row"] * (b"/live/enqueuing" in command), *["claim"] * is_claim]
+    is_enqueued = b"signature" in command and b"/task-claims/" not in command  # no worker has checked the row yet
+    return ["commit", *["row"] * is_enqueued, *["claim"] * is_claim]
 
 
 def _decode_row(event):

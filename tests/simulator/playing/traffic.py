@@ -6,6 +6,7 @@ import math
 
 import quorate.app as q
 from app.support.large_apps import declare_tasks, declare_workflows, is_settled
+from quorate.app.tasks.stores.keys import KeyTaskStore
 from quorate.store import commands
 from quorate.store.views import Limit
 from simulator.machines import cluster, world
@@ -35,6 +36,7 @@ class LargeStage(Stage):
         self._count_calls(cluster.Session, "submit", "writes")
         for name in ("get", "range", "count"):
             self._count_calls(cluster.Backend, name, "reads")
+        self._count_calls(KeyTaskStore, "list_rows", "stuck reads")  # these are among the reads
 
     def globals_of(self, version):
         return {"app": self.app}
