@@ -65,8 +65,8 @@ def test_modules_have_no_import_cycle(folder: str) -> None:
 
 def test_folders_of_the_framework_use_only_those_below_them() -> None:
     folders = ["common", "core", "values", "model", "tunnel", "transport", "state", "stores", "placement", "calling"]
-    folders += ["stats", "runtime", "delivery", "cleanup", "indexes", "health", "door", "limits", "jobs", "workflows"]
-    folders += ["tasks", "history", "database", "schedules", "admin"]
+    folders += ["stats", "runtime", "delivery", "cleanup", "indexes", "health", "limits", "jobs", "workflows"]
+    folders += ["tasks", "door", "history", "database", "schedules", "admin"]
 
     def level(module: str) -> int:
         folder = module.removeprefix("quorate.app.").partition(".")[0]

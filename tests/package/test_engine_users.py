@@ -7,6 +7,8 @@ from pathlib import Path
 
 SOURCE = Path(__file__).parents[2] / "src" / "quorate"
 START_OF_A_WORKER = {"app/running.py", "app/worker/runs.py"}
+MAKERS_OF_ATTEMPTS = {"app/tasks/engine.py", "app/tasks/execution/executor.py"}
+"""Tasks share the attempt of a step, which needs the engine."""
 
 
 def find_outside_workflows(pattern: str, folder: Path) -> set[str]:
@@ -21,9 +23,9 @@ def find_outside_workflows(pattern: str, folder: Path) -> set[str]:
 
 def test_only_the_start_of_a_worker_imports_the_engine() -> None:
     pattern = r"workflows(\.attempts\.engine\b|[\w.]* c?import (\([^)]*|.*)\b[Ee]ngine\b)"
-    assert find_outside_workflows(pattern, SOURCE) == START_OF_A_WORKER
+    assert find_outside_workflows(pattern, SOURCE) == START_OF_A_WORKER | MAKERS_OF_ATTEMPTS
 
 
 def test_no_other_part_of_an_app_reaches_the_engine_through_an_attribute() -> None:
-    users = find_outside_workflows(r"\.engine\b(?<!quorate\.engine)", SOURCE / "app")
-    assert users == START_OF_A_WORKER
+    users = find_outside_workflows(r"\.engine\b(?<!quorate\.engine)(?<!tasks\.engine)", SOURCE / "app")
+    assert users == START_OF_A_WORKER | MAKERS_OF_ATTEMPTS
