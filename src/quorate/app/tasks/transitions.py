@@ -120,6 +120,8 @@ def resume(
     if deadline is not None and not (row.state == "stuck" and is_past_deadline):
         row = replace(row, deadline=now + deadline)
     if row.state == "stuck":
+        if from_step is not None:  # the operator lets it take effect again, even if a transaction has committed
+            row = replace(row, entry=None, generation=row.generation + 1)
         return retry_stuck(replace(row, repairs=repairs), now, retentions)
     entry = None
     if from_step is None and row.entry is not None:

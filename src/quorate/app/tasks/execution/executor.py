@@ -36,6 +36,7 @@ from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.records import shorten
 from quorate.app.workflows.machine.steps import decide_setback
 from quorate.app.workflows.replay.program import Program
+from quorate.app.workflows.replay.steps import describe_different_database
 from quorate.errors import CallFailed, InvalidArgument, QuorateError, Unsupported
 
 __all__ = ["Execution", "Executor", "TaskCode"]
@@ -201,6 +202,11 @@ class Execution(Site):
         step.key, step.policy, step.method = program.task_key, queued.policy, program.method(queued.policy)
         step.arguments, step.headers, step.is_abandoned = _NO_ARGUMENTS, row.headers, is_canceled
         entry = None if row.entry is None else replace(row.entry)
+        if entry is not None and entry.mark and (reason := describe_different_database(step, entry.mark[0])):
+            log_run_error(row.task, row.id, f"cannot go on: {reason}", None)
+            self._fault = reason, program.first_line
+            self._end_unstarted(None)
+            return
         attempt = self.attempt = Attempt(self, row, instance, step, entry, bool(row.lost_at), self._tickets)
         self._executor.started[row.task] += 1
         attempt.task = self.engine.start_eagerly(attempt.run())
