@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -22,13 +22,14 @@ from quorate.app.core.records.runs import END, INPUT, JOURNAL, JournalEntry, Run
 from quorate.app.core.records.slots import Retentions
 from quorate.app.delivery.row_starts import ENQUEUE_SOURCE
 from quorate.app.delivery.step_calls import SKIPPED, verdict_of
+from quorate.app.door.task_records import OldTaskRecord
 from quorate.app.state import short_journal
 from quorate.app.state.store import Entry
 from quorate.app.tasks import remnants, transitions
 from quorate.app.tasks.row import VERSION, CancelCause, ParentRun, PastAttempt, Receipt, State, TaskRow
 from quorate.app.values import flags
 from quorate.app.workflows.journal.commit import PARENTS
-from quorate.app.workflows.journal.records import Parent, enqueue_time
+from quorate.app.workflows.journal.records import Parent
 from quorate.app.workflows.replay.program import Program
 from quorate.errors import ConfigError, InvalidArgument
 
@@ -39,15 +40,6 @@ REPEAT_SECONDS: Final = 86_400.0
 _OUTPUTS: Final = "outputs"
 _MAPS_OF_RUNS: Final = (JOURNAL, PARENTS, _OUTPUTS, "signals")
 _TRUE: Final = msgspec.msgpack.encode(True)
-
-
-class _RecordOfTask(RunRecord, frozen=True, kw_only=True):
-    """A record with the fields that only tasks had. ``first_attempt`` is a worker, a time, and "void" if none began."""
-
-    ticket: int = 0
-    due: float = 0.0
-    lost_at: float = 0.0
-    first_attempt: list[Any] | None = None
 
 
 class _Attempt(msgspec.Struct):
@@ -65,12 +57,12 @@ class _OutputBatch(msgspec.Struct, array_like=True):
     items: list[bytes | list[int]]
 
 
-_decode_record: Final = msgspec.msgpack.Decoder(_RecordOfTask).decode
+_decode_record: Final = msgspec.msgpack.Decoder(OldTaskRecord).decode
 _decode_entry: Final = msgspec.msgpack.Decoder(JournalEntry).decode
 _decode_outcome: Final = msgspec.msgpack.Decoder(tuple[str, str, JournalEntry]).decode
 
 
-def record_in(task: str, head: Head) -> _RecordOfTask | None:
+def record_in(task: str, head: Head) -> OldTaskRecord | None:
     """Return the record in a head, or None if its run was erased. Raises ConfigError if it was never a task."""
     try:
         record = _decode_record(head.value[0]) if head.value else None
@@ -99,10 +91,11 @@ def row_of_run(program: Program, id: str, head: Head, items: Sequence[Entry], no
     if any(entry.kind in ("step", "call") and key != program.task_key for key, entry in journal.items()):
         raise _not_a_task(program.name)
     parents = [msgspec.msgpack.decode(value, type=Parent) for _, value in _rows_of_map(head, items, PARENTS)]
+    enqueued = min(record.enqueued or record.due or record.started, record.started)
     is_enqueued = record.row.startswith(ENQUEUE_SOURCE)
     row = TaskRow(
         VERSION, program.name, id, "waiting", record.incarnation, journal[INPUT].value if INPUT in journal else b"",
-        enqueue_time(record), record.due or record.begins or record.started, record.ticket % (1 << 63), record.group,
+        enqueued, record.due or record.begins or record.started, record.ticket % (1 << 63), record.group,
         record.priority, record.deadline, record.headers, origin=record.origin, creator=record.creator,
         source=b"" if is_enqueued else record.row, receipts=(receipt_of(record.row),) if is_enqueued else (),
         entry=_entry_of(record, journal.get(program.task_key)), generation=record.generation, repairs=record.repairs,
@@ -154,7 +147,7 @@ def _ended(
     return transitions.end(row, state, record.ended, retentions, line=record.line)
 
 
-def _opened(row: TaskRow, record: _RecordOfTask, now: float, retentions: Retentions) -> TaskRow:
+def _opened(row: TaskRow, record: OldTaskRecord, now: float, retentions: Retentions) -> TaskRow:
     entry, cause = row.entry, _cause_of_cancel(record)
     if entry is not None and entry.ended is not None:  # only the end of the run is missing
         return transitions.end_attempt(replace(row, cancel=cause), entry, None, entry.ended, retentions)
@@ -181,15 +174,15 @@ def _input_for_new_rules(program: Program, data: bytes) -> bytes:
     return data
 
 
-def _history_of(record: _RecordOfTask, head: Head, items: Sequence[Entry]) -> tuple[PastAttempt, ...]:
+def _history_of(record: OldTaskRecord, head: Head, items: Sequence[Entry]) -> tuple[PastAttempt, ...]:
     attempts: dict[int, PastAttempt] = {}
     for name, value in _rows_of_map(head, items, _OUTPUTS):
         for item in msgspec.msgpack.decode(value, type=_OutputBatch).items if name.startswith("attempts/") else ():
             if isinstance(item, bytes):  # any other item marks a retry
                 one = msgspec.msgpack.decode(item, type=_Attempt)
                 attempts[one.number] = PastAttempt(one.worker, one.started_at, one.error_class, one.traceback)
-    if not attempts and (first := record.first_attempt) is not None and first[2:] != ["void"]:
-        return (PastAttempt(first[0], first[1]),)
+    if not attempts and (first := record.first_attempt) is not None and first.state != "void":
+        return (PastAttempt(first.worker, first.started),)
     return tuple(attempts.values())[-transitions.HISTORY_MAX :]
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from msgspec.structs import replace
+
 from quorate.app.tasks import remnants
 from quorate.app.tasks.intake.staging import MOVER, StagedStore, refused_copy
 from quorate.app.tasks.new_rows import check_same_input, start_arguments
@@ -39,7 +41,8 @@ async def place_rows(
                 continue
             old, is_same = stored.row, _is_same_start(row, stored.row)
             if not (is_same or old.is_erased or row.is_erased) and _has_other_input(row, old, programs.get(row.task)):
-                await store.insert([refused_copy(old if has_precedence else row)], may_use_reserve=True, fence=fence)
+                refused = refused_copy(old if has_precedence else row)  # its times may be long past, so keep it for good
+                await store.insert([replace(refused, erase_at=None)], may_use_reserve=True, fence=fence)
             new = _choose_successor(row, old, is_same, has_precedence)
             if new is not None and (await store.exchange([Change(stored, new)])).revisions[0] is None:
                 rows.append(row)
