@@ -88,6 +88,7 @@ def old_rows(mill):
         return Row(RELAY, b"", kind, slot, b"%032x%016x" % (number, 1), start.encode(), due)
 
     executing = {"stage": "executing", "ticket": 0, "is_waiting": False}
+    repairs = (Repair(1.0, "failed"),)
     failed_step = step(attempts=1, position=1, ended=2.0, error=FAILURE)
     outcome = StoredMessage(
         "o1", "Shop", b"s", "", "child_ended", encode(("inc", "job.start#2", end(error=FAILURE))), 1
@@ -104,8 +105,8 @@ def old_rows(mill):
         *run("canceling", cancel="requested", **executing),
         *run("committing", cancel="requested", step=step(mark=("db", "id")), status="stuck", **executing),
         *run("almost", step=step(attempts=1, position=1, ended=time.time(), value=encode("old")), **executing),
-        *run("resuming", step=failed_step, is_repairing=True, repairs=(Repair(1, "failed"),), generation=1, **executing),
-        *run("completed", end=end(encode("old")), row=b":enqueue/of-completed"),
+        *run("resuming", step=failed_step, is_repairing=True, repairs=repairs, generation=1, **executing),
+        *run("completed", end=end(encode("old")), row=b":enqueue/done"),
         *run("failed", step=failed_step, end=end(error=FAILURE), status="failed", row=b"db/7"),
         *run("canceled", end=end(error=Error("Canceled", "canceled")), status="canceled", cancel="raised"),
         *run(
@@ -131,9 +132,8 @@ async def old_mill(url, mill, store="cluster"):
     async with quorate.aio.connect(url, timeout=PATIENCE) as cluster:
         client = cluster.namespace(".quorate/app/mill/")
         await store_old_app(client, "mill", store, DECLARATIONS, [old_rows(mill)])
-        for name, id, text in (
-            ("1", "row", "row"), ("2", "row", "rival"), ("x", "settled", ""), ("of-completed", "completed", "completed"),
-        ):  # fmt: skip
+        starts = ("1", "row", "row"), ("2", "row", "rival"), ("x", "settled", ""), ("done", "completed", "other")
+        for name, id, text in starts:
             await enqueue_as_old_caller(client, "job", name, id, mill.input(text))
         await client.put("incoming/job/garbage", b"\xc1")
         yield client
