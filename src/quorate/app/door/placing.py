@@ -41,7 +41,7 @@ async def place_rows(
                 continue
             old, is_same = stored.row, _is_same_start(row, stored.row)
             if not (is_same or old.is_erased or row.is_erased) and _has_other_input(row, old, programs.get(row.task)):
-                refused = refused_copy(old if has_precedence else row)  # its times may be long past, so keep it for good
+                refused = refused_copy(old if has_precedence else row)  # it may be old, so its time must not count
                 await store.insert([replace(refused, erase_at=None)], may_use_reserve=True, fence=fence)
             new = _choose_successor(row, old, is_same, has_precedence)
             if new is not None and (await store.exchange([Change(stored, new)])).revisions[0] is None:
