@@ -13,11 +13,20 @@ import quorate.app as q
 from app.admin.conftest import Shell, database, on_every_store, shell, store
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
-from app.support.old_tasks import SHARDED, encode, enqueue_as_old_caller, old_run, old_start, store_old_app, timed
+from app.support.old_tasks import (
+    SHARDED,
+    SLOTS,
+    encode,
+    enqueue_as_old_caller,
+    old_run,
+    old_start,
+    store_old_app,
+    timed,
+)
 from app.support.stored_rows import rows
 from quorate.app.core._core import encode_head
 from quorate.app.core.records.head import ERASED, Head, Result
-from quorate.app.core.records.messages import Receipt, StoredMessage
+from quorate.app.core.records.messages import Receipt, StoredMessage, pair_name
 from quorate.app.core.records.runs import END, Error, JournalEntry, Repair
 from quorate.app.core.records.slots import Declaration
 from quorate.app.core.records.tasks import TASK
@@ -25,7 +34,7 @@ from quorate.app.core.records.wire import STEP
 from quorate.app.door import enqueued, entrance
 from quorate.app.door.incoming import RELAY
 from quorate.app.door.old_tasks import receipt_of
-from quorate.app.state.store import Row
+from quorate.app.state.store import Address, Row
 from quorate.app.stores.binding import RECORD, StoreRecord, open_store
 from quorate.app.stores.cluster import ClusterRows, ClusterStore
 from quorate.app.tasks.row import ParentRun
@@ -37,6 +46,7 @@ __all__ = ["database", "shell", "store"]
 
 LATER = time.time() + 86_400
 FAILURE = Error("StepFailed", "job failed", "OSError", "old", position=1)
+PAIR = pair_name(Address("Shop", 0, b"s"), "job", b"erased", "", 0)
 DECLARATIONS = {"job": SHARDED, "other": SHARDED, "Shop": SHARDED, RELAY: Declaration("singleton")}
 
 
@@ -106,7 +116,7 @@ def old_rows(mill):
         *run("committing", cancel="requested", step=step(mark=("db", "id")), status="stuck", **executing),
         *run("almost", step=step(attempts=1, position=1, ended=time.time(), value=encode("old")), **executing),
         *run("resuming", step=failed_step, is_repairing=True, repairs=repairs, generation=1, **executing),
-        *run("completed", end=end(encode("old")), row=b":enqueue/done"),
+        *run("completed", end=end(encode("old")), row=b":enqueue/p3b9aca00/done"),
         *run("failed", step=failed_step, end=end(error=FAILURE), status="failed", row=b"db/7"),
         *run("canceled", end=end(error=Error("Canceled", "canceled")), status="canceled", cancel="raised"),
         *run(
@@ -117,9 +127,10 @@ def old_rows(mill):
         Row("job", b"erased", "head", None, b"", encode_head(Head(0, (), unsent=1, incarnation=1))),
         timed("job", "erased", "message", b"%032x%016x" % (1, 1), outcome.encode()),
         timed("job", "erased", "result", b"step:Shop:73:id.0", encode(result), 1.0),
-        Row("job", b"erased", "received", None, b"%032x" % 2, Receipt(1).encode()),
-        timed("job", "erased", "sweep", b"|%032x" % 2),
-        timed("Shop", "s", "message", b"%032x%016x" % (2, 1), start.encode()),
+        Row("job", b"erased", "received", None, PAIR, Receipt(1).encode()),
+        timed("job", "erased", "sweep", b"|" + PAIR),
+        Row("Shop", b"s", "head", None, b"", encode_head(Head(0, (), sent=1, unsent=1))),
+        timed("Shop", "s", "message", PAIR + b"%016x" % 1, start.encode()),
         *old_run("other", "later", mill.input("later")),
         Row(RELAY, b"", "head", None, b"", encode_head(Head(1, (msgspec.Raw(encode([b"incoming/job/p3b9aca00/x"])),)))),
         relayed("message", 3, "relayed"),
@@ -184,7 +195,7 @@ async def test_each_state_becomes_its_row(url):
     assert [parent.key for parent in converted["child"].parents] == [b"a", b"b"]
     carrier = converted["outcome~o1"]
     assert (carrier.parents, carrier.error) == ((ParentRun("Shop", b"s", "inc", "job.start#2"),), FAILURE)
-    requests = [("s1", 0, b"%032x%016x" % (2, 1)), ("step:Shop:73:id", 0, STEP)]
+    requests = [("s1", 0, PAIR + b"%016x" % 1), ("step:Shop:73:id", 0, STEP)]
     assert [one.request for one in converted["erased"].receipts] == [receipt_of(*one).request for one in requests]
 
 
@@ -210,6 +221,26 @@ async def test_converted_tasks_continue_with_their_step_ids(url, store):
             async with later.app.run(url, store=store, ttl=PATIENCE):
                 assert await later.result("later") == "new later"
             assert later.attempts == [("later", compute_step_id("of later", "other#1", 0), 1)]
+
+
+@in_event_loop
+async def test_erased_run_sends_its_outcome_and_recognizes_the_message_that_has_started_it(url):
+    mill, outcomes = Mill(), []
+
+    @mill.app.sharded(slots=SLOTS)
+    class Shop(q.Component[str]):
+        @q.call(idempotent=True)
+        async def child_ended(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
+            outcomes.append((self.key, incarnation, step, outcome.error))
+
+    async def messages():
+        return [row for row in await rows(running) if row.kind in ("message", "failed")]
+
+    async with old_mill(url, mill), mill.app.run(url, ttl=PATIENCE) as running:
+        await until(lambda: outcomes, [("s", "inc", "job.start#2", FAILURE)])
+        await until(messages, [])
+        with pytest.raises(q.NoSuchRun):
+            await mill.job.at("erased").status()
 
 
 @in_event_loop
