@@ -57,7 +57,7 @@ class StagedStore:
         """Takes two rows with one id whose encoded inputs differ, and returns whether their arguments do."""
         self.read_fence, self.survey, self.wait_for_rows = table.read_fence, table.survey, table.wait_for_rows
         self.find_due, self.wait_for_times = table.find_due, table.wait_for_times
-        self.find_executing, self.clear = table.find_executing, table.clear
+        self.find_executing, self.peek, self.clear = table.find_executing, table.peek, table.clear
 
     @property
     def value_max(self) -> int:
