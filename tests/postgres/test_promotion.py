@@ -27,7 +27,7 @@ from quorate.backends.service import KeyReserved
 from quorate.errors import Moved, Unreachable
 
 HOUR = 3600
-FENCED = {"mail", "ask", "Refund", "schedules"}
+FENCED = {"Refund", "schedules"}
 PAUSED = {"Account", "Agent", "jobs", "limit:model"}
 
 
@@ -147,7 +147,7 @@ async def test_only_fenced_work_goes_on_after_a_promotion(synchronous, postgres,
         await shop.schedules.set("often", q.Every(1), shop.mail, "scheduled")
         await until(lambda: set(shop.attempts), {"first", "step", "enqueued", "sent", "scheduled"})
         await shop.schedules.delete("often")
-        assert set().union(*claims) == {*FENCED, "outbox:db", "outbox::enqueue"}
+        assert set().union(*claims) == {*FENCED, "outbox:db"}
         assert "cannot" not in caplog.text
         assert not await first.client.lock("report").acquire(0)
         async with await first.client.session(PATIENCE) as session:
@@ -184,14 +184,14 @@ async def test_claim_that_meets_the_pause_is_repeated_without_the_paused_slots(p
     create_claims, shop, refused = membership.create_claims, Shop(), []
 
     async def claim_too_late(client, session, slot_ids, worker):
-        if not refused and {"Account", "mail"} <= {component for component, _ in slot_ids}:
+        if not refused and {"Account", "Refund"} <= {component for component, _ in slot_ids}:
             refused.append(slot_ids)
             await begin_pause(postgres, alone)
         return await create_claims(client, session, slot_ids, worker)
 
     monkeypatch.setattr(membership, "create_claims", claim_too_late)
     async with aio.connect(alone, timeout=HOUR) as client, shop.app.run(client, ttl=PATIENCE) as running:
-        await complete(shop.mail, "first")
+        await complete(shop.Refund, "first")
         assert refused
         assert "Account" not in hosted(running)
         assert "cannot claim" not in caplog.text
@@ -250,15 +250,15 @@ async def test_forgotten_owner_cannot_commit_although_the_former_primary_lives_o
     await asyncio.to_thread(pair.standby.promote)
     try:
         async with forgotten.app.run(url, store=store, ttl=PATIENCE, stop_seconds=1) as former:
-            await complete(forgotten.mail, "before")
-            await until(lambda: len(former.host.owned_by_component["mail"]), 4)
+            await complete(forgotten.Refund, "before")
+            await until(lambda: len(former.host.owned_by_component["Refund"]), 4)
             await former.server.stop()  # a worker that the successor can reach would keep it from starting
             async with successor.app.run(promoted, store=store, ttl=PATIENCE) as running:
-                await complete(successor.mail, "before")
-                await complete(successor.mail, "after")
+                await complete(successor.Refund, "before")
+                await complete(successor.Refund, "after")
                 assert successor.attempts == {"after": 1}
-                slot = successor.app.definitions["mail"].slot_of(b"after")
-                address, epoch = Address("mail", slot, b"after"), former.host.owned["mail", slot].epoch
+                slot = successor.app.definitions["Refund"].slot_of(b"after")
+                address, epoch = Address("Refund", slot, b"after"), former.host.owned["Refund", slot].epoch
                 version, _ = await former.store.load(address)
                 with pytest.raises(Moved):
                     await former.store.commit(Commit(address, epoch, version, b"stale"))
@@ -278,7 +278,7 @@ async def test_runs_go_on_after_a_promotion_that_has_lost_their_claims_and_commi
         await asyncio.to_thread(pair.standby.stop)
         async with shop.app.run(url, ttl=10) as second:
             await until(lambda: hosted(second) >= FENCED)
-            lost = next(owned for owned in second.host.owned.values() if owned.slot_id[0] == "mail")
+            lost = next(owned for owned in second.host.owned.values() if owned.slot_id[0] == "Refund")
             shop.go.set()
             results = [await run.result(timeout=PATIENCE) for run in runs]
             await asyncio.to_thread(pair.fail_over)
@@ -295,7 +295,7 @@ async def test_planned_promotion_repeats_no_attempt(synchronous, url, is_alone, 
     store, shop = f"{synchronous.with_both_hosts(synchronous.primary.limited_url())}&max_lease={HOUR}", Shop()
     loop = asyncio.get_running_loop()
 
-    @shop.app.task(concurrency=2)  # so that some attempts are not made by their owner
+    @shop.app.task(concurrency=2)  # so that both workers make attempts
     def render(name: str) -> str:
         shop.attempts[name] += 1
         asyncio.run_coroutine_threadsafe(shop.go.wait(), loop).result()
