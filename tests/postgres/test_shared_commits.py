@@ -12,6 +12,8 @@ from postgres.ledger import PATIENCE, command
 from postgres.noting_app import make_app
 from postgres.setups import connect
 from postgres.standbys import cut_waits_short, hold_up, patient_url, stopped, waiting
+from quorate import InvalidArgument
+from quorate.app.tasks.stores.keys_layout import layout_of
 
 pytestmark = pytest.mark.usefixtures("long_leases")
 
@@ -32,8 +34,9 @@ def enqueues(notes, ids):
 
 
 def count_rows(url):
+    """Count the tasks that were stored before any worker had run."""
     with connect(url) as client:
-        return client.count(prefix=".quorate/app/noting/incoming/")
+        return client.count(prefix=layout_of(b".quorate/app/noting/").ids)
 
 
 def work(url, ids):
@@ -59,14 +62,14 @@ def test_acknowledged_tasks_survive_and_waiting_ones_are_stored_once(synchronous
         assert [call.result() for call in calls] == [*"abc"]
         with stopped(synchronous.standby):
             calls = hold_up(synchronous, url, enqueues(notes, "def"))
-            assert count_rows(url) == 6
+            assert count_rows(url) == 4
             synchronous.primary.kill()
         if fault == "crash":
             synchronous.primary.restart()
         else:
             synchronous.fail_over()
         assert [call.result() for call in calls] == [*"def"]
-    assert count_rows(url) == 9
+    assert count_rows(url) == 7
     assert sorted(work(url, [*"abcdef", "first"])) == [*"abcdef", "first"]
 
 
@@ -77,13 +80,10 @@ def test_task_is_neither_acknowledged_nor_run_if_its_wait_for_the_standby_is_cut
 
     def enqueue():
         with enqueuers(url, 1) as notes:
-            until(lambda: not count_rows(url))
             with stopped(synchronous.standby):
                 [call] = hold_up(synchronous, url, enqueues(notes, "a"))
-                assert count_rows(url) == 0
                 cut_waits_short(synchronous, url, cause)
                 until(lambda: waiting(synchronous, url))  # the enqueuer asks for the outcome
-                assert count_rows(url) == 0
                 assert call.waits
                 assert attempts == ["first"]
             return call.result()
@@ -98,7 +98,7 @@ def test_task_is_neither_acknowledged_nor_run_if_its_wait_for_the_standby_is_cut
 
 
 @pytest.mark.slow
-def test_tasks_that_shared_a_wait_keep_their_priorities_and_ids(synchronous):
+def test_tasks_that_shared_a_wait_keep_their_ids(synchronous):
     url = patient_url(synchronous)
     with enqueuers(url, 3) as (anna, ben, cleo):
         writes = [
@@ -107,9 +107,9 @@ def test_tasks_that_shared_a_wait_keep_their_priorities_and_ids(synchronous):
         ]  # fmt: skip
         with stopped(synchronous.standby):
             calls = hold_up(synchronous, url, writes)
-        ids = [call.result() for call in calls]
-    with connect(url) as client:
-        assert b"urgent" in client.range(prefix=".quorate/app/noting/incoming/", limit=1)[0].value
+        ids = [calls[0].result(), calls[2].result()]
+        with pytest.raises(InvalidArgument, match="another input"):
+            calls[1].result()
     assert sorted(work(url, ["first", *ids])) == ["earlier", "first", "urgent"]
 
 
@@ -122,7 +122,7 @@ def test_counts_and_exports_have_all_acknowledged_tasks(synchronous, tmp_path):
             calls = hold_up(synchronous, url, enqueues(notes, "ab"))
         assert [call.result() for call in calls] == ["a", "b"]
         [queue] = json.loads(asyncio.run(command("queues", "noting", "--json", "--url", url)))["queues"]
-        assert queue["incoming"] == 4
+        assert queue["waiting"] == 3
         assert "verified" in asyncio.run(command("export", "noting", file, "--url", url))
     asyncio.run(command("import", "noting", file, "--url", copy))
     assert sorted(work(copy, ["a", "b", "first"])) == ["a", "b", "first"]

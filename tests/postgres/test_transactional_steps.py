@@ -7,6 +7,7 @@ import sqlite3
 import threading
 
 import pytest
+from msgspec.structs import replace
 
 import quorate.aio
 import quorate.app as q
@@ -16,8 +17,7 @@ from postgres.teams import TEAMS, open_team
 from quorate import ConfigError
 from quorate.app.database import marks, relay
 from quorate.app.database.drivers import connection_of, pool_of
-from quorate.app.workflows.attempts.transaction import StepTransaction
-from quorate.app.workflows.journal.commit import RunCommit
+from quorate.app.tasks.stores.interface import Change
 from quorate.testing import replay, run_app
 
 AT_ONCE = q.Retry(attempts=5, pause=0)
@@ -166,8 +166,8 @@ async def test_canceled_task_has_completed_exactly_if_it_has_committed(name, req
             await until(lambda: waiting, ["before"])
             await early.cancel()
             if not team.is_async:  # a thread goes on, but must not commit
-                [driver] = rig.workers[0].engine.busy
-                await until(lambda: all(attempt.is_interrupted for attempt in driver._running_attempts.by_key.values()))
+                [execution] = rig.workers[0].tasks.executor.attempts.values()
+                await until(lambda: execution.attempt.is_interrupted)
                 proceed.set()
             with pytest.raises(q.Canceled):
                 await early.result()
@@ -245,7 +245,7 @@ async def test_attempt_that_wakes_after_the_mark_is_gone_commits_nothing(ending,
         if paused:
             return await (run_async(self, transaction, code) if ending == "completed" else asyncio.Future())
         transaction._attempt = NeverInterrupted(transaction._attempt)
-        transaction._site = StillOwner(transaction._site, transaction)
+        transaction._site = StillOwner(transaction._site, rig)
 
         async def go_on():
             await wake.wait()
@@ -281,16 +281,16 @@ class NeverInterrupted:
 
 
 class StillOwner:
-    """Passes the attempt's entry on to the store, so that only the store's fence can refuse it."""
+    """Passes the attempt's entry on to the store, so that only the store can refuse it."""
 
-    def __init__(self, site, transaction: StepTransaction):
-        self.stored, self.key = site.stored, transaction.mark.key
+    def __init__(self, site, rig):
+        self.claimed, self.rig = site.claimed, rig
         self.engine = self.tasks = self
         self.start = asyncio.create_task
 
     async def store_entry(self, attempt):
-        await self.stored.write(RunCommit(entries=[(self.key, attempt.entry, False)]))
-        return True
+        change = Change(self.claimed, replace(self.claimed.row, entry=attempt.entry))
+        return (await self.rig.workers[0].tasks.editor.apply([change]))[0]
 
     def on_error(self, attempt, error):
         pass
