@@ -47,12 +47,12 @@ def writers(url, count):
         yield clients
 
 
-def hold_up(pair, url, writes):
+def hold_up(pair, url, writes, routine="quorate_kv_commit"):
     """Begin each write in a thread once the earlier ones wait for the stopped standby. Return the calls."""
     calls = []
     for write in writes:
         calls.append(ThreadCall(write))
-        until(lambda: len(waiting(pair, url)) >= len(calls))
+        until(lambda: len(waiting(pair, url, routine=routine)) >= len(calls))
     return calls
 
 

@@ -75,6 +75,7 @@ async def test_look_ahead_finds_the_urgent_starts_that_are_first_for_their_runs(
             urgent = await run(table.urgent("double", 1, 100, -5, 10))
             assert [(row.receiver, row.priority) for row in urgent] == [(b"d", 10**9), (b"c", 1), (b"a", 0)]
             assert [row.receiver for row in await run(table.urgent("double", 2, 2, 0, 10))] == [b"c"]
+            assert [row.receiver for row in await run(table.urgent("double", 1, 100, -5, 1))] == [b"d"]
             assert [await run(table.number_after("double", 2, count)) for count in (2, 5)] == [4, None]
             thread.submit(pool.release)
 

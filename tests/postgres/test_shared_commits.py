@@ -11,11 +11,14 @@ from polling import until
 from postgres.ledger import PATIENCE, command
 from postgres.noting_app import make_app
 from postgres.setups import connect
-from postgres.standbys import cut_waits_short, hold_up, patient_url, stopped, waiting
-from quorate import InvalidArgument
+from postgres.standbys import cut_waits_short, hold_up, patient_url, stopped
+from quorate import Indeterminate, InvalidArgument
 from quorate.app.tasks.stores.keys_layout import layout_of
+from recipes.waiting import ThreadCall
 
 pytestmark = pytest.mark.usefixtures("long_leases")
+INTO_TABLE = "quorate_enqueue_tasks"
+"""The routine that stores tasks once a worker has created their table."""
 
 
 @contextlib.contextmanager
@@ -81,12 +84,12 @@ def test_task_is_neither_acknowledged_nor_run_if_its_wait_for_the_standby_is_cut
     def enqueue():
         with enqueuers(url, 1) as notes:
             with stopped(synchronous.standby):
-                [call] = hold_up(synchronous, url, enqueues(notes, "a"))
-                cut_waits_short(synchronous, url, cause)
-                until(lambda: waiting(synchronous, url))  # the enqueuer asks for the outcome
-                assert call.waits
+                [call] = hold_up(synchronous, url, enqueues(notes, "a"), INTO_TABLE)
+                cut_waits_short(synchronous, url, cause, INTO_TABLE)
+                with pytest.raises(Indeterminate) as raised:
+                    call.result()
                 assert attempts == ["first"]
-            return call.result()
+            return notes[0].at(raised.value.id).enqueue("a")
 
     async def main():
         async with app.run(url, ttl=60):
@@ -101,15 +104,13 @@ def test_task_is_neither_acknowledged_nor_run_if_its_wait_for_the_standby_is_cut
 def test_tasks_that_shared_a_wait_keep_their_ids(synchronous):
     url = patient_url(synchronous)
     with enqueuers(url, 3) as (anna, ben, cleo):
-        writes = [
-            partial(anna.at("same").enqueue, "earlier"), partial(ben.at("same").enqueue, "later"),
-            partial(cleo.at("urgent", priority=9).enqueue, "urgent"),
-        ]  # fmt: skip
+        writes = [partial(anna.at("same").enqueue, "earlier"), partial(cleo.at("urgent", priority=9).enqueue, "urgent")]
         with stopped(synchronous.standby):
             calls = hold_up(synchronous, url, writes)
-        ids = [calls[0].result(), calls[2].result()]
+            rival = ThreadCall(partial(ben.at("same").enqueue, "later"))
+        ids = [call.result() for call in calls]
         with pytest.raises(InvalidArgument, match="another input"):
-            calls[1].result()
+            rival.result()
     assert sorted(work(url, ["first", *ids])) == ["earlier", "first", "urgent"]
 
 
@@ -119,7 +120,7 @@ def test_counts_and_exports_have_all_acknowledged_tasks(synchronous, tmp_path):
     work(url, [])
     with enqueuers(url, 2) as notes:
         with stopped(synchronous.standby):
-            calls = hold_up(synchronous, url, enqueues(notes, "ab"))
+            calls = hold_up(synchronous, url, enqueues(notes, "ab"), INTO_TABLE)
         assert [call.result() for call in calls] == ["a", "b"]
         [queue] = json.loads(asyncio.run(command("queues", "noting", "--json", "--url", url)))["queues"]
         assert queue["waiting"] == 3

@@ -486,8 +486,7 @@ async def test_code_without_the_transaction_is_stuck_and_keeps_the_mark(request,
             await plain.at("b").result()
             await until(lambda: marks_of(team), [("book",)])
         async with fixed.run(client, provide={"shop": team.pool}):
-            await fixed_book.at("a", timeout=PATIENCE).resume()
-            assert await fixed_book.at("a").result() == 5
+            assert await fixed_book.at("a", timeout=PATIENCE).result() == 5  # a new worker tries stuck runs again
         assert (await ledger_of(team), await marks_of(team)) == ([5, 5, 5], [])
 
 

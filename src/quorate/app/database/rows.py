@@ -202,11 +202,9 @@ class OutboxTable(NamedTuple):
         A row that follows another one for its receiver is left out.
         """
         later = f"SELECT {_COLUMNS} {_FROM_NUMBER[self.dialect]} LIMIT {count}"
-        condition = f"CASE WHEN {_PRIORITY} > ? THEN {_IS_FIRST} ELSE false END"
-        rows = yield (
-            f"SELECT * FROM ({later}) later WHERE {condition} LIMIT {limit}",
-            self.app, component, start, component, priority, self.app,
-        )  # fmt: skip
+        urgent = f"SELECT * FROM ({later}) t WHERE {_PRIORITY} > ? ORDER BY {_PRIORITY} DESC, number LIMIT {limit}"
+        query = f"SELECT * FROM ({urgent}) later WHERE {_IS_FIRST}"
+        rows = yield query, self.app, component, start, component, priority, self.app
         return sorted(map(_row_of, rows), key=lambda row: (-row.priority, row.number))
 
     def number_after(self, component: str, start: int, count: int) -> Script[int | None]:
