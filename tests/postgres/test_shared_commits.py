@@ -7,7 +7,6 @@ from functools import partial
 
 import pytest
 
-from polling import until
 from postgres.ledger import PATIENCE, command
 from postgres.noting_app import make_app
 from postgres.setups import connect
