@@ -53,6 +53,7 @@ class Parts:
 
     @contextlib.asynccontextmanager
     async def _new_app(self) -> AsyncIterator[Loads]:
+        servers: ProcessCluster | PostgresServer
         if self._service == "nodes":
             servers = ProcessCluster(3)
         elif self._service == "postgres":

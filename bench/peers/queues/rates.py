@@ -148,7 +148,8 @@ class Comparison:
 
     async def _measure_once(self, candidate: Candidate, kind: str, style: Style, share: float) -> Result:
         """Start a system, and measure it for a share of the usual time or backlog."""
-        settings, is_ours = candidate.options | style | {"kind": kind}, candidate.module == "quorate"
+        settings: Style = candidate.options | style | {"kind": kind}
+        is_ours = candidate.module == "quorate"
         if self._workload.has_backlog:
             settings["backlog"] = round(share * self._options.backlog)
         if self._workload.has_nodes and is_ours:
