@@ -29,26 +29,16 @@ def begin(enqueue):
     return name, result
 
 
-def find_attempts(rig):
-    """Return the attempts that run on another worker than their owner."""
-    return {one for running in rig.aio.workers for one in list(running.engine.detached.attempts.values())}
-
-
-def end(rig, workflow, id, how):
-    running = rig.aio.running
+def end(rig, running, workflow, id, how):
     control = RunControl(running.app.name, running.caller, running.watcher.table, 60)
     rig.call(getattr(control, how)(workflow, id))
 
 
 class Endings(TransactionTestCase):
-    def on_both_workers(self, rig, enqueue):
-        """Yield tasks that have begun, until one has run on its owner and one on another worker."""
-        places = set()
-        while len(places) < 2:
-            earlier = find_attempts(rig)
-            name, result = begin(enqueue)
-            places.add(any(one.state == "executing" for one in find_attempts(rig) - earlier))
-            yield name, result
+    def from_both_workers(self, rig, enqueue):
+        """Yield each worker with a task that has begun. Only one of them has room to execute these tasks."""
+        for running in rig.aio.workers:
+            yield running, *begin(enqueue)
 
     @contextlib.contextmanager
     def one_free_worker(self, app, enqueue):
@@ -74,8 +64,8 @@ class Endings(TransactionTestCase):
         with self.one_free_worker(default_task_backend.app, lingering.django_plain.enqueue) as rig:
             for task in lingering.django_async, lingering.django_plain:
                 for how in "end", "cancel":
-                    for name, result in self.on_both_workers(rig, task.enqueue):
-                        end(rig, "queue-default", result.id, how)
+                    for running, name, result in self.from_both_workers(rig, task.enqueue):
+                        end(rig, running, "queue-default", result.id, how)
                         self.wait_until_left(rig, name, has_threads and task is lingering.django_plain)
                         self.assert_failed(result, q.Canceled)
 
@@ -83,11 +73,12 @@ class Endings(TransactionTestCase):
         with self.one_free_worker(lingering.app, lingering.own_plain.enqueue) as rig:
             rig.aio.clock._settle = lambda: asyncio.sleep(0)  # tasks hang, so the app would never settle
             for how in "end", "cancel", "deadline":
-                for name, run in self.on_both_workers(rig, lambda name: rig.call(task.at(deadline=60).start(name))):
+                runs = self.from_both_workers(rig, lambda name: rig.call(task.at(deadline=60).start(name)))
+                for running, name, run in runs:
                     if how == "deadline":
                         rig.advance(61)
                     else:
-                        end(rig, run.definition.name, run.id, how)
+                        end(rig, running, run.definition.name, run.id, how)
                     self.wait_until_left(rig, name, task is lingering.own_plain)
 
 
@@ -120,7 +111,7 @@ class InWorker(Endings):
         with worker() as rig:
             _, result = begin(lingering.django_async.enqueue)
             self.assertIsNone(used[0].connection)
-            end(rig, "queue-default", result.id, "cancel")
+            end(rig, rig.aio.running, "queue-default", result.id, "cancel")
 
     @with_queue()
     def test_stop_cancels_an_async_task_and_does_not_finish_it(self):
