@@ -13,6 +13,16 @@ START = Event(0, "start", run="A/r1")
 ONLY_ATTEMPT_FAILS = Node("step", seconds=2, attempts=1, plan=("fail",))
 KEPT_FOR_RETENTION = "a run is kept for its retention"
 WITHIN_POLICY = "counted attempts do not exceed the policy"
+ONCE = "a committed row takes effect once"
+HAS_CAUSE = "a repeated attempt has a cause"
+RELAY_CANNOT_COMMIT = [Event(1, "spoil", cue="commit", of="outbox:", fate="refused", skip=skip) for skip in range(1, 7)]
+
+
+def outbox_story(kind, count, *events, at=1, **settings):
+    """Return a story in which an outbox starts runs that are erased at once."""
+    node = Node("task", [Node("step")], retention=0) if kind == "task" else Node(kind, [], retention=0, slots=4)
+    starts = [Event(at, "transact", starts=f"A/e{number}") for number in range(count)]
+    return Story({"A": node}, [*events, *starts], outbox={}, knobs={"database.relay.IDLE_SECONDS": 0.5}, **settings)
 
 
 def task_story(step, *events, **settings):
@@ -44,6 +54,41 @@ STORIES = {
             seconds=1,
         ),
         {"kept-result-forgets-failure": WITHIN_POLICY},
+    ),
+    "the commit of a result is refused": (
+        Story(
+            {"A": Node("workflow", [Node("step", seconds=1)], retention=5)},
+            [START, Event(0.5, "spoil", cue="commit", of="A/r1", fate="refused")],
+        ),
+        {"failed-commit-loses-result": HAS_CAUSE},
+    ),
+    "a run moves during its step, and its owners lose their connection": (
+        Story(
+            {"A": Node("workflow", [Node("step", seconds=6)], retention=5)},
+            [START, during_attempt("drain", seconds=9), Event(4, "reset")], workers=2,
+        ),
+        {"network-error-voids-token": "attempts of a step do not overlap"},
+    ),
+    "a relay cannot store that it has started a task": (
+        outbox_story("task", 1, *RELAY_CANNOT_COMMIT, seconds=20), {"erasure-ignores-source": ONCE},
+    ),
+    "a relay cannot store that it has started a workflow": (
+        outbox_story("workflow", 1, *RELAY_CANNOT_COMMIT, seconds=20), {"erasure-does-not-wait-for-row": ONCE},
+    ),
+    "the starts of a former relay arrive after their runs were erased": (
+        outbox_story(
+            "workflow", 3, Event(2, "isolate", worker="outbox", seconds=4),
+            Event(2.8, "pause", worker="outbox", seconds=4), Event(2.8, "end_session", worker="outbox"),
+            at=2, workers=3,
+        ),
+        {"owner-does-not-check-row": ONCE},
+    ),
+    "a relay gets no answer to its starts, and cannot deliver them as messages": (
+        outbox_story(
+            "workflow", 3, Event(0, "isolate", worker="outbox", cue="completed", seconds=13),
+            Event(0, "reset", worker="outbox", cue="completed"), workers=3,
+        ),
+        {"erasure-does-not-wait-for-message": ONCE},
     ),
     "runs end while the store is crowded, and afterward": (
         Story(
@@ -99,7 +144,7 @@ STORIES = {
     ),
     "a worker is frozen for longer than its session lasts": (
         task_story({"seconds": 2}, during_attempt("pause", seconds=12)),
-        {"rescue-ignores-frozen-seconds": "a repeated attempt has a cause"},
+        {"rescue-ignores-frozen-seconds": HAS_CAUSE},
     ),
     "a worker dies during a task": (
         task_story({"seconds": 2}, during_attempt("kill")),

@@ -103,15 +103,6 @@ QUEUE_BUGS = (
 
 HANDOVER_BUGS = (
     _plant(
-        "network-error-voids-token",
-        "A step is repeated if its run's new owner briefly cannot reach the former one, whose session is alive.",
-        Edit(
-            HANDOVER,
-            "type=Collected)\n            await self._engine.watcher.change(RETRY_SECONDS)",
-            "type=Collected)\n            return Collected()",
-        ),
-    ),
-    _plant(
         "fetched-outcome-is-forgotten",
         "A finished step is repeated if its run's new owner fetches the outcome, but fails to store it.",
         Edit(DETACHED, "fault = None if", "self.forget(request.token)\n        fault = None if"),
@@ -168,11 +159,6 @@ ABSENCE_BUGS = (
         Edit(HANDOVER, "is_awaited(process, action.time_limit)", 'is_awaited(process, float("inf"))'),
     ),
     _plant(
-        "failed-commit-loses-result",
-        "A finished step is repeated if the commit of its result fails.",
-        Edit(HAPPENINGS, "in (*run.storing, *run.steps.finished):", "in run.steps.finished:"),
-    ),
-    _plant(
         "stopping-worker-stays-away",
         "A worker that loses its session while it stops does not join again, so its attempts are repeated.",
         Edit(MEMBERSHIP, "if self._is_stopping and not self._keeps_attempts():", "if self._is_stopping:"),
@@ -201,26 +187,6 @@ ABSENCE_BUGS = (
 
 RELAY_BUGS = (
     _plant(
-        "owner-does-not-check-row",
-        "A late copy of a start starts a workflow again after its run was erased.",
-        Edit(ROW_STARTS, " and await self._check_row()", ""),
-    ),
-    _plant(
-        "erasure-does-not-wait-for-row",
-        "A run is erased before its row is deleted, so the next relay starts it again.",
-        Edit(ROW_STARTS, "strict=True) if exists)", "strict=True) if False)"),
-    ),
-    _plant(
-        "erasure-does-not-wait-for-message",
-        "A run is erased while the repetition of its start waits as a message, which then starts it again.",
-        Edit(ROW_STARTS, ".items() if is_found]", ".items() if False]"),
-    ),
-    _plant(
-        "erasure-ignores-source",
-        "A task is erased before its row of the outbox is deleted, so the next relay starts it again.",
-        Edit(ROW_ERASURE, "if row.source:", "if False:"),
-    ),
-    _plant(
         "row-is-deleted-before-start-is-durable",
         "A run is lost if the commit of its start fails.",
         Edit(START_SENDER, "if outcome == STARTED:", "if outcome == STARTED or isinstance(outcome, QuorateError):"),
@@ -242,6 +208,40 @@ RELAY_BUGS = (
 )
 
 BUGS_WITH_STORIES = (
+    _plant(
+        "owner-does-not-check-row",
+        "A late copy of a start starts a workflow again after its run was erased.",
+        Edit(ROW_STARTS, " and await self._check_row()", ""),
+    ),
+    _plant(
+        "erasure-does-not-wait-for-row",
+        "A run is erased before its row is deleted, so the next relay starts it again.",
+        Edit(ROW_STARTS, "strict=True) if exists)", "strict=True) if False)"),
+    ),
+    _plant(
+        "erasure-does-not-wait-for-message",
+        "A run is erased while the repetition of its start waits as a message, which then starts it again.",
+        Edit(ROW_STARTS, ".items() if is_found]", ".items() if False]"),
+    ),
+    _plant(
+        "erasure-ignores-source",
+        "A task is erased before its row of the outbox is deleted, so the next relay starts it again.",
+        Edit(ROW_ERASURE, "if row.source:", "if False:"),
+    ),
+    _plant(
+        "network-error-voids-token",
+        "A step is repeated if its run's new owner briefly cannot reach the former one, whose session is alive.",
+        Edit(
+            HANDOVER,
+            "type=Collected)\n            await self._engine.watcher.change(RETRY_SECONDS)",
+            "type=Collected)\n            return Collected()",
+        ),
+    ),
+    _plant(
+        "failed-commit-loses-result",
+        "A finished step is repeated if the commit of its result fails.",
+        Edit(HAPPENINGS, "in (*run.storing, *run.steps.finished):", "in run.steps.finished:"),
+    ),
     _plant(
         "outcome-ignores-claim",
         "A worker that comes back stores its result over the attempt that has replaced it.",

@@ -256,6 +256,9 @@ class StoreHistory:
 
     def record_task(self, task, id, row, value, process, sent_at):
         """Record the row of a task as a run of one step. ``task_keys.py`` has decoded ``row`` from ``value``."""
+        if task in schedules.COMPONENTS:
+            self.schedules.record_write(task, id, row and {"started": row.enqueued, "ended": row.ended}, process)
+            return
         world, history = self._world, self.history(task, id)
         if history is not None and (row is None or row.incarnation != history.last.record.incarnation):
             is_replaced = row is not None and history.last.status != "completed"  # by a parent that was resumed
