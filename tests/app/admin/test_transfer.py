@@ -105,7 +105,8 @@ class TestTransfer:
     def writers(self):
         return [(StoppedApp, "_write"), (ClusterRows, "_write")]
 
-    def test_file_carries_everything_to_other_slots(self, run, url, new_store, tmp_path):
+    def test_file_carries_everything_to_other_slots(self, run, url, new_store, tmp_path, monkeypatch):
+        monkeypatch.setattr("quorate.cli.output.progress.LOG_SECONDS", 0)
         source, target = new_store(), new_store()
         fill(url, source)
         before = rows_of(url)
