@@ -81,6 +81,5 @@ COUNTED = {
     "footprint": Page(["footprint"], 5, ["etcd", "Redis"], omitted=["speed"]),
     "footprint-large": Page(["footprint --scale 10 --peers"], 5, omitted=["speed"]),
     "sizing": Page(["sizing --copies 100000 --tasks 400"], 1),
-    "ceilings": Page(["fleet --only ceilings"], 1),
 }
 """Bytes and processor times. They vary little, so one round is enough."""
