@@ -7,6 +7,7 @@ creation also writes a *generation* node, which many keys share, and guards chec
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, final
 
@@ -42,6 +43,11 @@ DEPTH_MAX: Final = 1000
 """The maximum depth of a node. A server writes its snapshots recursively, so its stack limits the depth."""
 NEIGHBORS: Final = make_acl("world", "anyone", read=True, create=True)
 """Added to the directories above a namespace, so that other users can create their own beside it."""
+PLAIN_PATHS: Final = re.compile(r"/\.quorate/app/[^/]+/task-(index|times)/")
+"""Matches the empty keys that lead to tasks. No condition names them, so they need no generation nodes.
+
+Most keys that tasks create are of this kind, and would let most transactions of busy workers conflict by chance.
+"""
 
 
 @final
@@ -156,7 +162,7 @@ class Writer:
         checked = set()
         for row in expected.values():
             path = path_of(row.key)
-            if row.exists and row.stamp is not None:
+            if row.exists and row.stamp is not None and not PLAIN_PATHS.search(path):
                 generation = self._namespace.generation(path)
                 if generation not in checked:  # if two stamps differ, the transaction fails and starts again
                     checked.add(generation)
@@ -189,7 +195,7 @@ class Writer:
             if exists:
                 yield "delete", write.key, Delete(path, version)  # because a node cannot change its owner
             yield "create", write.key, self._create(path, write.value, write.owned)
-            if not write.unique:
+            if not (write.unique or PLAIN_PATHS.search(path)):
                 generations.add(self._namespace.generation(path))
         for path in generations:
             yield "generation", b"", SetData(path, b"", -1)
@@ -220,7 +226,7 @@ class Writer:
                 rows.append(row_of(write.key, write.value, stat, None if before is None else before.stamp))
             else:
                 generation = stats.get(self._namespace.generation(path))
-                stamp = None if generation is None else generation.version
+                stamp = getattr(generation, "version", None)  # the node may only have been checked
                 owner = self._connection.id if write.owned else 0
                 rows.append(KeyRow(write.key, write.value, revision, revision, 1, owner, stamp))
         return Committed(revision, tuple(rows))
