@@ -64,6 +64,11 @@ class TableWatcher:
             return False
         return True
 
+    async def read_revision(self) -> int:
+        """Return the cluster's present revision, which the table's may be behind."""
+        core = self._client._core
+        return await self._client._runner.run(core.backend.barrier(core.timeout))
+
     async def start(self) -> None:
         """Read the whole placement table, and then watch it for changes."""
         await self._read()

@@ -144,7 +144,7 @@ class TaskEngine:
             self.editor, engine.tasks, self._table, engine.clock, self.executor.now, lambda: self._rank,
             self.retentions_of,
         )  # fmt: skip
-        upkeep = Upkeep(keeper, engine.absences, self._time_limit_of, deliver)
+        upkeep = Upkeep(keeper, engine.absences, self._time_limit_of, deliver, engine.watcher.read_revision)
         find_needed = functools.partial(find_needed_rows, storage=storage, sources=sources)
         self._upkeep = upkeep, Erasure(keeper, find_needed, self._shortest_retention, read_usage)
         self.editor.listeners.append(upkeep.note_change)

@@ -87,12 +87,12 @@ class Erasure:
         keeper = self._keeper
         if keeper.rank() > 0:
             return math.inf
-        rows, next_time, _ = await self._store.find_due("erase_at", keeper.now(), BATCH_ROWS)
+        rows, next_time, _ = await self._store.find_due("erase_at", until := keeper.now(), BATCH_ROWS)
         await self._erase(rows, "erase_at")
         seconds = math.inf if next_time is None else next_time - keeper.now()
         if keeper.clock.is_manual:
             return 0.0 if rows else max(seconds, 1e-6)
-        if rows and seconds <= 0 and len(rows) == BATCH_ROWS:
+        if rows and next_time is not None and next_time <= until:  # a batch of large rows may have few of them
             return 0.0
         shortest = self._shortest()  # no row that ends from now on is due earlier than that
         return max(min(seconds, shortest), min(max(LATE_SHARE * shortest, LATE_SECONDS_MIN), LATE_SECONDS_MAX) * 0.9)

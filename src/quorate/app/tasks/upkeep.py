@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import math
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, NamedTuple, final
 
 from msgspec.structs import replace
@@ -109,11 +109,11 @@ class Upkeep:
 
     def __init__(
         self, keeper: Keeper, absences: Absences, time_limit_of: Callable[[str], float],
-        deliver: Callable[[TaskRow], Awaitable[None]],
+        deliver: Callable[[TaskRow], Awaitable[None]], read_revision: Callable[[], Awaitable[int]],
     ) -> None:  # fmt: skip
         self._keeper, self._absences = keeper, absences
         self._editor, self._store, self._table = keeper.editor, keeper.editor.store, keeper.table
-        self._time_limit_of, self._deliver = time_limit_of, deliver
+        self._time_limit_of, self._deliver, self._read_revision = time_limit_of, deliver, read_revision
         self._times = Chore(keeper, self._follow_times)
         self._rescue = Chore(keeper, self._rescue_lost)
         self._stuck = Chore(keeper, self._retry_stuck)
@@ -142,6 +142,13 @@ class Upkeep:
                 part.cancel()
         for chore in self.chores:
             chore.close()
+
+    async def _find_unseen(self, joins: Iterable[int], revision: int) -> set[int]:
+        """Return the joins that are too new for the table at a revision. Those of a former cluster are not."""
+        if not (later := {joined for joined in joins if joined > revision}):
+            return later
+        present = await self._read_revision()
+        return {joined for joined in later if joined <= present}
 
     # Due times and deadlines
 
@@ -195,12 +202,13 @@ class Upkeep:
             self._rescue_timer.cancel()
         if keeper.rank() > 1:
             return math.inf
-        absent = [stored for stored in await self._store.find_executing() if self._is_absent(stored.row.claim)]
-        now = keeper.now()
+        rows = await self._store.find_executing()
+        unseen = await self._find_unseen((row.claim.joined for row, _ in rows if row.claim), self._table.revision)
+        absent, now = [stored for stored in rows if self._is_absent(stored.row.claim)], keeper.now()
         changes = [
             Change(stored, transitions.lose(stored.row, now, keeper.retentions_of(stored.row.task)))
             for stored in absent
-            if not self._is_awaited(stored.row)
+            if not self._is_awaited(stored.row, unseen)
         ]
         is_done = all(await self._editor.apply(changes)) if changes else True
         pause = RETRY_SECONDS
@@ -214,11 +222,10 @@ class Upkeep:
         worker = self._table.workers.get(claim.worker)
         return worker is None or not (worker.joined == claim.joined or worker.process == claim.process != "")
 
-    def _is_awaited(self, row: TaskRow) -> bool:
+    def _is_awaited(self, row: TaskRow, unseen: set[int]) -> bool:
         """Return whether an absent worker may still end its attempt. It may also be too new for this worker's table."""
         assert row.claim is not None, "the row is executing"
-        is_table_behind = self._table.revision < row.claim.joined
-        return is_table_behind or self._absences.is_awaited(row.claim.process, self._time_limit_of(row.task))
+        return row.claim.joined in unseen or self._absences.is_awaited(row.claim.process, self._time_limit_of(row.task))
 
     # Stuck runs
 
@@ -230,18 +237,19 @@ class Upkeep:
         workers = {worker.joined for worker in self._table.workers.values()}
         if workers != self._workers_at_last_retry:
             names = {name for name, offer in self._table.offers() if offer.task is not None}
-            await gather_all([self._retry_stuck_of(name, workers) for name in sorted(names)])
+            await gather_all([self._retry_stuck_of(name, workers, self._table.revision) for name in sorted(names)])
             self._workers_at_last_retry = workers
         return math.inf
 
-    async def _retry_stuck_of(self, task: str, workers: set[int]) -> None:
-        keeper, after, revision = self._keeper, None, max(workers, default=0)
+    async def _retry_stuck_of(self, task: str, workers: set[int], revision: int) -> None:
+        keeper, after = self._keeper, None
         while rows := await self._store.list_rows(task, "stuck", after=after, reverse=False, limit=BATCH_ROWS):
+            present = workers | await self._find_unseen((row.stuck_in for row, _ in rows), revision)
             after, now = (rows[-1].row.enqueued, rows[-1].row.id), keeper.now()
             changes = [
                 Change(stored, transitions.retry_stuck(stored.row, now, keeper.retentions_of(task)))
                 for stored in rows
-                if stored.row.stuck_in not in workers and stored.row.stuck_in <= revision
+                if stored.row.stuck_in not in present
             ]
             if changes:
                 await self._editor.apply(changes)

@@ -13,6 +13,7 @@ from typing import Final, Protocol, final
 from quorate.app.tasks.editor import RowEditor
 from quorate.app.tasks.row import TaskRow
 from quorate.app.tasks.stores.interface import Change, Stored
+from quorate.errors import LimitExceeded, NoRoom
 
 __all__ = ["ClaimedRow", "Completer"]
 
@@ -32,6 +33,9 @@ class ClaimedRow(Protocol):
 
     def note_read(self, stored: Stored | None) -> bool:
         """Note the row's present state, and return whether it still has the claim."""
+
+    def note_too_large(self, error: LimitExceeded) -> None:
+        """Note that the store can never take the result of the last :meth:`decide`."""
 
 
 @final
@@ -87,6 +91,21 @@ class Completer:
         for held in batch:
             del self._waiting[held]
         return batch, [Change(held.claimed, held.decide()) for held in batch]
+
+    async def store_singly(self, batch: Sequence[ClaimedRow]) -> None:
+        """Find the changes for whose size the store has refused a batch, and store the others. Raises its errors."""
+        for held in batch:
+            self.drop(held)
+            change = Change(held.claimed, held.decide())
+            try:
+                revisions = (await self._editor.store.exchange([change])).revisions
+            except BaseException as error:
+                self.settle([held], [change], [None])
+                if isinstance(error, NoRoom) or not isinstance(error, LimitExceeded):
+                    raise
+                held.note_too_large(error)
+            else:
+                self.settle([held], [change], revisions)
 
     def settle(self, batch: Sequence[ClaimedRow], changes: Sequence[Change], revisions: Sequence[object]) -> None:
         """Note the new revision of each row, or None if its change was refused or has an unknown outcome."""

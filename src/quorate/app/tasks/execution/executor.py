@@ -37,7 +37,7 @@ from quorate.app.workflows.journal.records import shorten
 from quorate.app.workflows.machine.steps import decide_setback
 from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.steps import describe_different_database
-from quorate.errors import CallFailed, InvalidArgument, QuorateError, Unsupported
+from quorate.errors import CallFailed, InvalidArgument, LimitExceeded, QuorateError, Unsupported
 
 __all__ = ["Execution", "Executor", "TaskCode"]
 
@@ -141,7 +141,7 @@ class Execution(Site):
         self._entry: JournalEntry | None = None
         """What the attempt wants to have stored: a note while it runs, and then its result."""
         self._fault: tuple[str, str] | None = None
-        self._has_result = self._is_stopped = False
+        self._has_result = self._is_stopped = self._is_too_large = False
         self._notes: list[asyncio.Future[bool]] = []
         """The attempt waits on these for its entry to be stored. The first ``_notes_sent`` are in a request."""
         self._notes_sent = 0
@@ -172,6 +172,8 @@ class Execution(Site):
             self._end_unstarted(self._refusal(error))
         except QuorateError as error:
             self._end_unstarted(self._prevented(str(error)))
+        except Exception as error:
+            self._refuse_input(_undecodable(error))
         else:
             self._begin_soon(self._admitted)
 
@@ -193,9 +195,9 @@ class Execution(Site):
             input = program.decode(row.input, program.input_type, "the input")
             if (check_input := getattr(instance, "check_input", None)) is not None:
                 check_input(input)
-        except (InvalidArgument, LookupError) as error:
+        except Exception as error:
             if not is_canceled:
-                self._refuse_input(error)
+                self._refuse_input(error if isinstance(error, (InvalidArgument, LookupError)) else _undecodable(error))
                 return
         queued = program.task_step
         step = Step("step", queued.name, program.first_line, None)
@@ -305,13 +307,18 @@ class Execution(Site):
 
     def _end_unstarted(self, setback: AnySetback | None) -> None:
         if self.state == "running":
-            program, entry, now = self.program, self.claimed.row.entry, self._executor.now()
-            entry = replace(entry or JournalEntry("step", program.task_step.name, now, program.first_line), started=now)
-            entry.generation = self.claimed.row.generation if self.claimed.row.entry is None else entry.generation
+            entry = self._copy_entry()
             if setback is not None:
                 self._apply(setback, entry)
             self._entry, self._has_result = entry, True
         self._end()
+
+    def _copy_entry(self) -> JournalEntry:
+        """Return the entry for an attempt that leaves nothing of its own."""
+        program, row, now = self.program, self.claimed.row, self._executor.now()
+        entry = replace(row.entry or JournalEntry("step", program.task_step.name, now, program.first_line), started=now)
+        entry.generation = row.generation if row.entry is None else entry.generation
+        return entry
 
     # The row
 
@@ -348,6 +355,20 @@ class Execution(Site):
             self.attempt.abandon()
         return True
 
+    def note_too_large(self, error: LimitExceeded) -> None:
+        """See :class:`ClaimedRow`. If not even a stuck row fits, the row keeps its claim until this worker is gone."""
+        row, reason = self.claimed.row, shorten(f"the outcome of its attempt cannot be stored: {error}")
+        self.stop()
+        self._answer_notes(len(self._notes), False)
+        if self._is_too_large:
+            self._leave()
+            return
+        log_run_error(row.task, row.id, f"cannot go on: {reason}", None)
+        self.state, self._fault = "ended", (reason, self.program.first_line)
+        self._entry = _without_trial(self._copy_entry())
+        self._admitted = self.history = None
+        self._has_result = self._is_too_large = True
+
     def _leave(self) -> None:
         self.state = "gone"
         self._answer_notes(len(self._notes), False)
@@ -359,6 +380,11 @@ class Execution(Site):
         for _ in range(min(count, len(self._notes))):
             self._notes.pop(0).set_result(is_stored)
         self._notes_sent = 0
+
+
+def _undecodable(error: Exception) -> InvalidArgument:
+    """Describe what the code of an argument's class or codec has raised."""
+    return InvalidArgument(f"decoding the input has raised {type(error).__name__}: {error}")
 
 
 def _without_trial(entry: JournalEntry | None) -> Any:

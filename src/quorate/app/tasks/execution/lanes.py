@@ -57,6 +57,7 @@ class Lanes:
         self._is_complete = False
         """Whether ``known`` has all lanes that these tasks had at ``_mark``."""
         self._mark: Mark = None
+        self._mark_of_request: Mark = None
         self._fresh_until = 0.0
         self._listener: asyncio.Task[None] | None = None
         self._listened: frozenset[str] = frozenset()
@@ -70,8 +71,13 @@ class Lanes:
         if len(self.known) + len(self.known[lane.priority]) > KNOWN_LANES_MAX:
             self.forget()
 
+    def note_request(self) -> None:
+        """Note that the worker is about to ask the store for rows."""
+        self._mark_of_request = self._mark
+
     def remove(self, priority: int, group: str, tasks: tuple[str, ...]) -> None:
-        """Note that the lanes of these tasks are empty."""
+        """Note that the last request has found the lanes of these tasks empty."""
+        self._mark = self._mark_of_request  # news that came before the answer may be newer, and has to be heard again
         groups = self.known.get(priority, {})
         for task in tasks:
             groups.get(group, {}).pop(task, None)

@@ -19,7 +19,7 @@ from quorate.app.tasks.execution.producer import Order, Producer
 from quorate.app.tasks.row import TaskClaim
 from quorate.app.tasks.stores.interface import Claimed, TaskStore
 from quorate.app.transport.waiting import gather_all
-from quorate.errors import NotHappened, QuorateError
+from quorate.errors import LimitExceeded, NoRoom, NotHappened, QuorateError
 
 __all__ = ["ExecutionLoop"]
 
@@ -89,6 +89,8 @@ class ExecutionLoop:
         if stale := [part for producer in producers for part in producer.find_stale(plan)]:
             await gather_all([lanes.survey(tasks) for lanes, tasks in stale])
         limited = [task for producer in producers for task in producer.limited.values()]
+        for producer in producers:
+            producer.note_request()
         if asks := [task.ask(places, plan) for task in limited if (places := task.find_unasked(plan))]:
             await gather_all(asks)
         claim = self._new_claim()
@@ -129,6 +131,8 @@ class ExecutionLoop:
                 ticket.release()
             if orders and not isinstance(error, NotHappened):
                 self._check_at = self._doubted_at = time.monotonic()
+            if isinstance(error, LimitExceeded) and not isinstance(error, NoRoom):
+                await self._completer.store_singly(batch)
             raise
         self._completer.settle(batch, changes, answer.revisions)
         for order, claimed in zip(orders, answer.claimed, strict=True):

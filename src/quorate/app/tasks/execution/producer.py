@@ -82,6 +82,12 @@ class Producer:
         for limited in self.limited.values():
             limited.lanes.listen(limited.tasks if limited.needs_lanes(room) else frozenset())
 
+    def note_request(self) -> None:
+        """See :meth:`Lanes.note_request`."""
+        self.lanes.note_request()
+        for limited in self.limited.values():
+            limited.lanes.note_request()
+
     def plan(self, room: RoomPlan) -> list[Order]:
         """Return what to claim now, and reserve its places in ``room``."""
         priority, groups = self._find_most_urgent(room)
