@@ -226,6 +226,18 @@ async def test_task_does_not_begin_if_the_session_expires_while_its_dead_child_i
 
 
 @on_linux
+@in_event_loop
+async def test_stopping_worker_gives_a_task_back_only_when_its_child_has_ended(code, tmp_path):
+    note, changes = tmp_path / "child", []
+    async with running(code, stop_seconds=0.01) as worker:
+        ignore = "signal.signal(signal.SIGTERM, signal.SIG_IGN)"
+        await code.evaluate.start(f"{ignore}, publish({str(note)!r}, os.getpid()), time.sleep(600)")
+        await until(note.exists)
+        worker.tasks.editor.listeners.append(lambda _, row: changes.append((row.state, is_running(note.read_text()))))
+    assert changes == [("waiting", False)]
+
+
+@on_linux
 @pytest.mark.parametrize(
     "ending", ["retry after", "cancel", slow("failure"), slow("crash"), slow("timeout"), slow("child_tasks")]
 )

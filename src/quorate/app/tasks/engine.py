@@ -160,6 +160,10 @@ class TaskEngine:
 
     async def give_back_unfinished(self) -> None:
         """Interrupt the attempts that are still running, and let their rows wait again."""
+        self.executor.stop_all()
+        if self.executor.running and self._processes is not None:  # no repetition may begin during a child's grace
+            await asyncio.sleep(FINISH_POLL_SECONDS)
+            await self._processes.wait_for_endings()
         for execution in list(self.executor.attempts.values()):
             execution.give_up()
         until = time.monotonic() + GIVE_BACK_SECONDS

@@ -250,6 +250,11 @@ class Processes:
         await asyncio.gather(*self._endings.values(), *(group.end(GRACE_SECONDS) for group in self._former_groups))
         await _cancel(list(self._former_groups.values()))
 
+    async def wait_for_endings(self) -> None:
+        """Return when the children that have been told to end are gone."""
+        if self._endings:
+            await asyncio.wait(self._endings.values())
+
     # Attempts
 
     async def take(self, task: str) -> _Child:
