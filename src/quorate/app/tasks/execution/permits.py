@@ -10,9 +10,9 @@ from collections.abc import Callable
 from typing import Final, final
 
 from quorate.app.limits.client import PermitClient, Ticket
-from quorate.app.tasks.execution.lanes import Lanes, Surroundings
+from quorate.app.tasks.execution.lanes import Lanes, ProducerParts
 from quorate.app.tasks.execution.room import RoomPlan
-from quorate.app.tasks.row import Lane
+from quorate.app.tasks.row import TaskLane
 from quorate.app.tasks.stores.interface import Claimed, Want
 
 __all__ = ["LimitedTask"]
@@ -36,7 +36,7 @@ type _Place = tuple[int, str]
 class LimitedTask:
     """The tickets of one task in one worker."""
 
-    def __init__(self, surroundings: Surroundings, task: str, client: PermitClient) -> None:
+    def __init__(self, surroundings: ProducerParts, task: str, client: PermitClient) -> None:
         self.lanes: Final = Lanes(surroundings)
         self.tasks: Final = frozenset((task,))
         self._task, self._client = task, client
@@ -85,17 +85,25 @@ class LimitedTask:
     async def ask(self, places: list[_Place], room: RoomPlan) -> None:
         """Ask for the permits of the first rows of some lanes. Their due times give them their places at the limit."""
         count = max(min(LANE_TICKETS_MAX, room.count(self.tasks) // len(places)), 1)
-        fronts = await self._store.peek([Lane(*place, self._task) for place in places], count)
+        fronts = await self._store.peek([TaskLane(*place, self._task) for place in places], count)
         for (priority, group), due_times in zip(places, fronts, strict=True) if self._is_allowed else ():
             if due_times:
                 name = f"{self._task} (a task)"
                 tickets = [self._client.ask(name, group, priority, due, self._wake) for due in due_times]
                 self._tickets[priority, group] = tickets
+                self._give_back_below(priority)
             else:
                 self.lanes.remove(priority, group, (self._task,))
         if self.lanes.is_window:
             self._pass_window(places)
         self.expect_grant()
+
+    def _give_back_below(self, priority: int) -> None:
+        """Return the permits of lower priorities, which the limit has granted before it knew of a more urgent row."""
+        for place, tickets in list(self._tickets.items()):
+            if place[0] < priority and any(ticket.is_granted for ticket in tickets):
+                for ticket in self._tickets.pop(place):
+                    ticket.release()
 
     def _pass_window(self, places: list[_Place]) -> None:
         lanes = self.lanes
