@@ -17,7 +17,7 @@ from postgres.setups import role_of
 from postgres.standbys import interrupt, next_waiter, patient_url, paused, stopped
 from postgres.test_task_store import open_table
 from postgres.test_upgrade import create_old_tables
-from quorate.app.tasks.row import Lane
+from quorate.app.tasks.row import TaskLane
 from quorate.app.tasks.stores.interface import Change, Want
 from quorate.errors import Indeterminate, Unreachable
 
@@ -81,7 +81,7 @@ async def test_store_listens_only_while_it_waits_and_learns_the_lanes(postgres, 
         await eventually(lambda: listening(store), 1)
         await writer.insert([new_row("other", task="other"), new_row("later", state="delayed")])
         await writer.insert([new_row("a", priority=3, group="g"), new_row("b", priority=3, group="g")])
-        assert list((await waiting).lanes) == [Lane(3, "g", "work")]
+        assert list((await waiting).lanes) == [TaskLane(3, "g", "work")]
         await eventually(lambda: listening(store), 0)
 
 
@@ -108,7 +108,7 @@ async def run_some_tasks(store, numbers):
     """Make each request that a busy worker makes."""
     await store.insert([new_row(f"new{next(numbers)}", enqueued=NOW - 1) for _ in range(8)])
     await store.survey(["work", "idle"], None, 9)
-    assert await store.peek([Lane(0, "", "idle"), Lane(0, "", "work")], 2) == [[], [NOW - 1] * 2]
+    assert await store.peek([TaskLane(0, "", "idle"), TaskLane(0, "", "work")], 2) == [[], [NOW - 1] * 2]
     want = Want(0, "", ("work", "idle"), 8)
     ((rows, _),) = (await store.exchange([], [want], new_claim(), {"work": b"turn"})).claimed
     assert len(await store.get([one.row.key for one in rows])) == len(await store.find_executing("w1")) == 8
@@ -166,7 +166,7 @@ async def test_work_does_not_grow_beside_an_open_transaction(postgres, measured_
         assert (await store.survey(["work"], None, 9)).lanes == []
         for floor in store._floors._floors.values():
             floor.expires = 0.0
-        assert (await store.survey(["work"], None, 9)).lanes == [Lane(0, "", "work")]
+        assert (await store.survey(["work"], None, 9)).lanes == [TaskLane(0, "", "work")]
         assert ids(await claim_rows(store, 100)) == ["foreign"]
 
 
@@ -177,7 +177,7 @@ async def test_new_store_skips_lanes_in_which_it_never_sees_a_row(postgres, meas
     async with open_table(measured_url) as store, open_table(measured_url) as winner, open_transaction(postgres):
 
         async def look():
-            assert (await store.survey(["work"], None, 9)).lanes == [Lane(0, "b", "work")]
+            assert (await store.survey(["work"], None, 9)).lanes == [TaskLane(0, "b", "work")]
 
         await winner.insert([new_row(f"{group}{n}", group=group) for group in "ac" for n in range(1000)])
         await winner.insert([new_row("live", group="b")])
@@ -188,7 +188,7 @@ async def test_new_store_skips_lanes_in_which_it_never_sees_a_row(postgres, meas
         assert await count_reads(store, look) < 100
 
         await store.insert([new_row("lost", group="c")])
-        assert Lane(0, "c", "work") in (await store.survey(["work"], None, 9)).lanes
+        assert TaskLane(0, "c", "work") in (await store.survey(["work"], None, 9)).lanes
         await claim_rows(winner, 1, group="c")
         await claim_rows(store, 1, group="c")
         assert await count_reads(store, lambda: claim_rows(store, 1, group="c")) < 100
@@ -201,7 +201,7 @@ async def test_floors_hide_no_row_that_their_store_has_written(postgres, monkeyp
     generator, numbers = random.Random(seed), itertools.count()
     monkeypatch.setattr(f"{DRIVER}.floors.STEPS_MIN", 0)
     monkeypatch.setattr(f"{DRIVER}.floors.SECONDS_PER_STEP", PATIENCE)
-    lanes = list(itertools.starmap(Lane, itertools.product((1, 0), ("", "a", "b"), ("other", "work"))))
+    lanes = list(itertools.starmap(TaskLane, itertools.product((1, 0), ("", "a", "b"), ("other", "work"))))
     waiting = {lane: [] for lane in lanes}
     async with open_table(postgres.store_url()) as store:
         for _ in range(200):
@@ -217,7 +217,7 @@ async def test_floors_hide_no_row_that_their_store_has_written(postgres, monkeyp
                 del waiting[lane][:2]
             elif choice < 0.9:
                 start, limit = generator.choice([None, lane[:2]]), generator.choice([2, 99])
-                following = lanes[0 if start is None else lanes.index(Lane(priority, group, "other")) :]
+                following = lanes[0 if start is None else lanes.index(TaskLane(priority, group, "other")) :]
                 expected = [lane for lane in following if waiting[lane]]
                 survey = await store.survey(["work", "other"], start, limit)
                 assert (survey.lanes, survey.is_complete) == (expected[:limit], len(expected) <= limit)
@@ -236,7 +236,7 @@ async def test_idle_store_finds_a_row_below_its_floor_without_a_notification(pos
         assert store._floors._floors
         await other.insert([replace(last.row, id="early", state="waiting", claim=None, due=NOW - 1)])
         news = await asyncio.wait_for(store.wait_for_rows(["work"], store._lanes.mark()), PATIENCE)
-        assert (list(news.lanes), ids(await claim_rows(store, 9))) == ([Lane(0, "", "work")], ["early"])
+        assert (list(news.lanes), ids(await claim_rows(store, 9))) == ([TaskLane(0, "", "work")], ["early"])
 
 
 @in_event_loop

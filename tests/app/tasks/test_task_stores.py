@@ -13,7 +13,7 @@ from msgspec.structs import replace
 import quorate.aio
 from app.support.event_loop import in_event_loop
 from quorate.app.core.records.runs import JournalEntry
-from quorate.app.tasks.row import Lane, TaskClaim, TaskRow
+from quorate.app.tasks.row import TaskClaim, TaskLane, TaskRow
 from quorate.app.tasks.stores.interface import Change, Want
 from quorate.app.tasks.stores.keys import KeyTaskStore
 from quorate.app.tasks.stores.keys_moves import MoveSupport
@@ -211,7 +211,9 @@ async def test_row_may_have_the_largest_input_and_result(open_store):
 
 @in_event_loop
 async def test_survey_pages_through_lanes_in_order(open_store):
-    lanes = [Lane(*lane) for lane in itertools.product((10**9, 0, -(10**9)), ("", "a", "a b", "b"), ("w", "w-x", "wx"))]
+    lanes = [
+        TaskLane(*lane) for lane in itertools.product((10**9, 0, -(10**9)), ("", "a", "a b", "b"), ("w", "w-x", "wx"))
+    ]
     async with open_store() as store:
         rows = [new_row(f"{lane}", task=lane.task, priority=lane.priority, group=lane.group) for lane in lanes]
         await store.insert(rows + [new_row(f"{number}", task="w0", group=f"{number}") for number in range(140)])
@@ -233,7 +235,7 @@ async def test_drained_lane_leaves_the_survey_and_returns_with_a_row(open_store)
             await claim_rows(store, 5, group=group)
         assert list((await store.survey(["work"], None, 9)).lanes) == []
         await store.insert([new_row("c")])
-        assert list((await store.survey(["work"], None, 9)).lanes) == [Lane(0, "", "work")]
+        assert list((await store.survey(["work"], None, 9)).lanes) == [TaskLane(0, "", "work")]
 
 
 @in_event_loop
@@ -243,7 +245,7 @@ async def test_peek_returns_the_first_due_times_of_each_lane(open_store):
             [new_row(f"r{delay}", due=NOW + delay) for delay in (3, 0, 2.5, 1)] + [new_row("g", group="g")]
         )
         await claim_rows(store, 1)
-        lanes = [Lane(0, "", "work"), Lane(1, "", "work"), Lane(0, "g", "work")]
+        lanes = [TaskLane(0, "", "work"), TaskLane(1, "", "work"), TaskLane(0, "g", "work")]
         assert await store.peek(lanes, 2) == [[NOW + 1, NOW + 2.5], [], [NOW]]
 
 
@@ -254,12 +256,12 @@ async def test_wait_for_rows_ends_for_a_row_that_comes_before_or_during_the_call
         mark = (await store.survey(["work"], None, 9)).mark
         await writer.insert([new_row("second")])
         lanes, mark = await asyncio.wait_for(store.wait_for_rows(["work"], mark), 20)
-        assert lanes is None or Lane(0, "", "work") in lanes
+        assert lanes is None or TaskLane(0, "", "work") in lanes
         (late,) = await writer.get([("work", "late")])
         waiting = asyncio.create_task(store.wait_for_rows(["work"], mark))
         await writer.exchange([Change(late, replace(late.row, state="waiting"))])
         lanes, mark = await asyncio.wait_for(waiting, 20)
-        while lanes is not None and Lane(0, "g", "work") not in lanes:
+        while lanes is not None and TaskLane(0, "g", "work") not in lanes:
             lanes, mark = await asyncio.wait_for(store.wait_for_rows(["work"], mark), 20)
 
 

@@ -23,7 +23,7 @@ from quorate.app.state.store import BulkStore, Row
 from quorate.app.stores.cluster import PAGE_BYTES, PAGE_ROWS
 from quorate.app.tasks.intake.staging import MOVER
 from quorate.app.tasks.row import TaskRow, decode_row, encode_row
-from quorate.app.tasks.stores.interface import Change, Stored, TaskStore
+from quorate.app.tasks.stores.interface import Change, StoredRow, TaskStore
 from quorate.app.tasks.stores.keys import KeyTaskStore
 from quorate.client.keys import prefix_end
 
@@ -189,12 +189,12 @@ def _without_workers(row: TaskRow) -> TaskRow:
     return replace(row, waiters=(), stuck_in=0) if row.waiters or row.stuck_in else row
 
 
-async def _release(store: TaskStore, rows: Sequence[Stored]) -> None:
+async def _release(store: TaskStore, rows: Sequence[StoredRow]) -> None:
     if rows:
         await store.exchange([Change(stored, _without_workers(stored.row)) for stored in rows])
 
 
-async def erase_rows(store: TaskStore, rows: Sequence[Stored]) -> None:
+async def erase_rows(store: TaskStore, rows: Sequence[StoredRow]) -> None:
     """Erase runs, even if a command or the upkeep has changed their rows since they were read."""
     while rows:
         revisions = (await store.exchange([Change(stored, None) for stored in rows])).revisions

@@ -25,7 +25,7 @@ from quorate.app.model.definition import Definition
 from quorate.app.tasks.editor import RowEditor
 from quorate.app.tasks.new_rows import input_in, new_row
 from quorate.app.tasks.row import TaskRow
-from quorate.app.tasks.stores.interface import Fence
+from quorate.app.tasks.stores.interface import InsertFence
 from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.journal.send_time import pop_send_time
 from quorate.app.workflows.workflow import check_run_id
@@ -52,9 +52,9 @@ class OutboxMover:
     ) -> None:  # fmt: skip
         self._name, self._editor, self._definitions, self._clock = name, editor, definitions, clock
         self._confirm = confirm
-        self._fence: Fence | None = None
+        self._fence: InsertFence | None = None
 
-    async def _shut_out_others(self) -> Fence:
+    async def _shut_out_others(self) -> InsertFence:
         """Keep all earlier insertions from taking effect."""
         if self._fence is None:
             fence = await self._editor.store.read_fence(self._name, advance=True)

@@ -26,7 +26,7 @@ from quorate.app.door.task_records import OldTaskRecord
 from quorate.app.state import short_journal
 from quorate.app.state.store import Entry
 from quorate.app.tasks import remnants, transitions
-from quorate.app.tasks.row import VERSION, CancelCause, ParentRun, PastAttempt, Receipt, State, TaskRow
+from quorate.app.tasks.row import VERSION, CancelCause, ParentRun, PastAttempt, RequestReceipt, State, TaskRow
 from quorate.app.values import flags
 from quorate.app.workflows.journal.commit import PARENTS
 from quorate.app.workflows.journal.records import Parent
@@ -189,12 +189,12 @@ def _history_of(record: OldTaskRecord, head: Head, items: Sequence[Entry]) -> tu
 # What a key had besides its run
 
 
-def receipt_of(*request: object, until: float = 0.0) -> Receipt:
+def receipt_of(*request: object, until: float = 0.0) -> RequestReceipt:
     """Return the receipt of a start. For a call or a message, ``request`` has the parts of ``Request.id``."""
-    return Receipt(bytes.fromhex(fingerprint(*request)[:24]), until, "created")
+    return RequestReceipt(bytes.fromhex(fingerprint(*request)[:24]), until, "created")
 
 
-def receipt_of_result(result: Result, message: bytes, now: float) -> Receipt | None:
+def receipt_of_result(result: Result, message: bytes, now: float) -> RequestReceipt | None:
     """Return the receipt for the stored result of a call, if its sender can outlast the stop of the workers.
 
     ``message`` is what that sender passes as ``Extra.message``.

@@ -10,7 +10,7 @@ from quorate.app.tasks import remnants
 from quorate.app.tasks.intake.staging import MOVER, StagedStore, refused_copy
 from quorate.app.tasks.new_rows import check_same_input, start_arguments
 from quorate.app.tasks.row import TaskRow
-from quorate.app.tasks.stores.interface import Change, Fence, TaskStore
+from quorate.app.tasks.stores.interface import Change, InsertFence, TaskStore
 from quorate.app.workflows.replay.program import Program
 from quorate.errors import InvalidArgument
 
@@ -24,7 +24,7 @@ def without_staging(store: TaskStore) -> TaskStore:
 
 async def place_rows(
     store: TaskStore, rows: Sequence[TaskRow], *, has_precedence: bool, programs: Mapping[str, Program],
-    fence: Fence | None = None,
+    fence: InsertFence | None = None,
 ) -> None:  # fmt: skip
     """Insert rows, except those that are stored already.
 

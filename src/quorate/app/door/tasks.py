@@ -18,8 +18,7 @@ import msgspec
 
 from quorate.app.core._core import sequence_of
 from quorate.app.core.records.head import Head, Result, decode_head
-from quorate.app.core.records.messages import PAIR_BYTES, StoredMessage
-from quorate.app.core.records.messages import Receipt as MessageReceipt
+from quorate.app.core.records.messages import PAIR_BYTES, Receipt, StoredMessage
 from quorate.app.core.records.tasks import TASK
 from quorate.app.core.records.wire import STEP
 from quorate.app.delivery.poison import TRIAL
@@ -31,8 +30,8 @@ from quorate.app.state.runs import STEP_RESULT
 from quorate.app.state.scan import PacedScan, scan_keys
 from quorate.app.state.store import PAGE_ENTRIES, Address, Due, Entry, IndexRange, IndexStore, Listed, Row
 from quorate.app.tasks import remnants
-from quorate.app.tasks.row import Receipt, TaskRow
-from quorate.app.tasks.stores.interface import Change, Fence, TaskStore
+from quorate.app.tasks.row import RequestReceipt, TaskRow
+from quorate.app.tasks.stores.interface import Change, InsertFence, TaskStore
 from quorate.app.transport.waiting import gather_all
 from quorate.app.workflows.replay.program import Program
 
@@ -72,7 +71,9 @@ async def messages_of(
 
 @final
 class _OldTask:
-    def __init__(self, conversion: Conversion, component: ClaimedComponent, program: Program, fence: Fence) -> None:
+    def __init__(
+        self, conversion: Conversion, component: ClaimedComponent, program: Program, fence: InsertFence
+    ) -> None:
         self._conversion, self._component, self._program, self._fence = conversion, component, program, fence
         self._store, self._name = conversion.store, program.name
 
@@ -143,7 +144,7 @@ class _OldTask:
         receiver = self._conversion.address_of(message.component, message.key)
         if (entry := await self._store.get(receiver, "received", row.name[:PAIR_BYTES])) is None:
             return False
-        last, sequence = msgspec.msgpack.decode(entry.value or b"", type=MessageReceipt), sequence_of(row.name)
+        last, sequence = msgspec.msgpack.decode(entry.value or b"", type=Receipt), sequence_of(row.name)
         return sequence < last.sequence or (sequence == last.sequence and not last.is_skipped)
 
     async def convert_results(self) -> None:
@@ -154,7 +155,7 @@ class _OldTask:
             await self._add_receipts((due.key, one) for due, one in zip(results, receipts, strict=True) if one)
             await _delete_timed(self._component, [due for due in page if due.kind != "message"])
 
-    async def _read_receipt(self, due: Due) -> Receipt | None:
+    async def _read_receipt(self, due: Due) -> RequestReceipt | None:
         entry = await self._store.get(self._conversion.address_of(self._name, due.key), "result", due.name)
         if entry is None or not entry.value:
             return None
@@ -162,8 +163,8 @@ class _OldTask:
         is_step = result.caller.startswith(STEP_RESULT.decode()) and "/" not in result.caller
         return receipt_of_result(result, STEP if is_step else b"", time.time())
 
-    async def _add_receipts(self, receipts: Iterable[tuple[bytes, Receipt]]) -> None:
-        by_id: dict[str, list[Receipt]] = {}
+    async def _add_receipts(self, receipts: Iterable[tuple[bytes, RequestReceipt]]) -> None:
+        by_id: dict[str, list[RequestReceipt]] = {}
         for key, receipt in receipts:
             by_id.setdefault(key.decode(errors="replace"), []).append(receipt)
         while by_id:
@@ -171,8 +172,8 @@ class _OldTask:
 
 
 async def _try_adding_receipts(
-    store: TaskStore, task: str, receipts: Mapping[str, list[Receipt]], fence: Fence
-) -> dict[str, list[Receipt]]:
+    store: TaskStore, task: str, receipts: Mapping[str, list[RequestReceipt]], fence: InsertFence
+) -> dict[str, list[RequestReceipt]]:
     """Add receipts to rows, or to new remnants. Return those whose rows have changed meanwhile."""
     changes, new_rows = list[Change](), list[TaskRow]()
     for id, stored in zip(receipts, await store.get([(task, id) for id in receipts]), strict=True):

@@ -14,7 +14,7 @@ __all__ = ["SERVICES", "StoreSizeCheck"]
 KEYS_MAX: Final = 2000
 """The number of keys in one folder above which the app gets a warning.
 
-This equals the index rows of 1,000 waiting tasks or 2,000 ended runs; see ``python -m bench size --traffic``.
+This equals the index rows of 2,000 ended runs; see ``python -m bench size --traffic``.
 """
 SAMPLE_SECONDS: Final = 60.0
 SECONDS_PER_KEY: Final = 0.005
@@ -24,12 +24,13 @@ COUNT_SECONDS: Final = 60.0
 SERVICES: Final = {"zookeeper": "ZooKeeper", "consul": "Consul"}
 _CONTENTS: Final = {
     "search/": "index rows of runs and keys",
+    "task-index/": "index rows of tasks",
     "timed/": "timers and messages",
     "reminders/": "reminders",
     "entries/": "steps, map items and other entries",
 }
 _LISTED_FOLDERS: Final = {"zookeeper": tuple(_CONTENTS), "consul": ("search/",)}
-"""For each service, the folders of ``stores/cluster.py`` that a read has to list in full.
+"""For each service, the folders of an app that a read has to list in full.
 
 In the other folders, Consul lists only the rows of one key or slot.
 """

@@ -7,7 +7,7 @@ from typing import Final, final
 
 from quorate.app.stores.batcher import Batcher
 from quorate.app.tasks.row import RowKey, TaskRow
-from quorate.app.tasks.stores.interface import Change, Fence, Stored, TaskStore
+from quorate.app.tasks.stores.interface import Change, InsertFence, StoredRow, TaskStore
 
 __all__ = ["RowEditor", "RowListener"]
 
@@ -29,12 +29,12 @@ class RowEditor:
         """End the reads that are under way."""
         await self._reads.close()
 
-    async def get(self, key: RowKey) -> Stored | None:
+    async def get(self, key: RowKey) -> StoredRow | None:
         """Return a row. The read begins after this call, so it is never stale."""
         return await self._reads.submit(key)
 
     async def insert(
-        self, rows: Sequence[TaskRow], *, may_use_reserve: bool = False, fence: Fence | None = None
+        self, rows: Sequence[TaskRow], *, may_use_reserve: bool = False, fence: InsertFence | None = None
     ) -> list[bool]:
         """See :meth:`TaskStore.insert`."""
         are_new = await self.store.insert(rows, may_use_reserve=may_use_reserve, fence=fence)

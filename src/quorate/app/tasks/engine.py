@@ -21,7 +21,7 @@ from quorate.app.tasks.editor import RowEditor
 from quorate.app.tasks.erasure import Erasure, find_needed_rows
 from quorate.app.tasks.execution.completer import Completer
 from quorate.app.tasks.execution.executor import Executor, TaskCode
-from quorate.app.tasks.execution.lanes import Surroundings
+from quorate.app.tasks.execution.lanes import ProducerParts
 from quorate.app.tasks.execution.loop import ExecutionLoop
 from quorate.app.tasks.execution.producer import Producer
 from quorate.app.tasks.execution.room import CHILDREN, THREADS, Room
@@ -99,7 +99,7 @@ class TaskEngine:
         return {name: size for name, size in bounds.items() if size is not None}
 
     def _create_producers(self, limits: LimitClients) -> dict[str, Producer]:
-        surroundings = Surroundings(self.store, self._engine.tasks, self._wake.set, lambda: len(self._table.workers))
+        surroundings = ProducerParts(self.store, self._engine.tasks, self._wake.set, lambda: len(self._table.workers))
         clients = {
             name: limits.by_component[limit.definition.name]
             for name, code in self._codes.items()
@@ -271,9 +271,8 @@ class TaskEngine:
         if self._loop_task is None:
             return True
         limited = (one for producer in self._producers.values() for one in producer.limited.values())
-        return not (self._loop.is_busy or self._wake.is_set()) and all(
-            part.is_idle for part in (self.hints, *limited, *self._chores())
-        )
+        is_waiting = not (self._loop.is_busy or self._wake.is_set()) and all(task.is_idle for task in limited)
+        return is_waiting and self.hints.is_idle and all(chore.is_idle for chore in self._chores())
 
     def _chores(self) -> list[Chore]:
         return [] if self._upkeep is None else [*self._upkeep[0].chores, self._upkeep[1].chore]

@@ -16,7 +16,7 @@ from quorate.app.state.origins import may_repeat, next_look
 from quorate.app.stores.reserve import StoreUsage
 from quorate.app.tasks import remnants
 from quorate.app.tasks.row import RowKey, TaskRow
-from quorate.app.tasks.stores.interface import Change, Stored
+from quorate.app.tasks.stores.interface import Change, StoredRow
 from quorate.app.tasks.upkeep import Chore, Keeper
 from quorate.app.transport.waiting import gather_all
 from quorate.errors import QuorateError
@@ -97,7 +97,7 @@ class Erasure:
         shortest = self._shortest()  # no row that ends from now on is due earlier than that
         return max(min(seconds, shortest), min(max(LATE_SHARE * shortest, LATE_SECONDS_MIN), LATE_SECONDS_MAX) * 0.9)
 
-    async def _erase(self, rows: Sequence[Stored], index: Literal["erase_at", "spare_at"]) -> None:
+    async def _erase(self, rows: Sequence[StoredRow], index: Literal["erase_at", "spare_at"]) -> None:
         """Erase rows. Those that are still needed get a later time in ``index``."""
         if not rows:
             return

@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from quorate.app.tasks.row import VERSION, Receipt, RowKey, TaskRow
+from quorate.app.tasks.row import VERSION, RequestReceipt, RowKey, TaskRow
 
 __all__ = ["add_receipt", "erase", "find_receipt", "new_remnant", "succeed"]
 
@@ -19,12 +19,12 @@ WAITER_SECONDS: Final = 30.0
 """How long after the end of a run its outcome stays for the callers that were waiting, whose hint may get lost."""
 
 
-def find_receipt(row: TaskRow, request: bytes) -> Receipt | None:
+def find_receipt(row: TaskRow, request: bytes) -> RequestReceipt | None:
     """Return the receipt of a request, if the row has one."""
     return next((receipt for receipt in row.receipts if receipt.request == request), None)
 
 
-def add_receipt(row: TaskRow, receipt: Receipt) -> TaskRow:
+def add_receipt(row: TaskRow, receipt: RequestReceipt) -> TaskRow:
     """Add or renew a receipt. If there are too many, drop the oldest, but never that of the start."""
     receipts = [*(other for other in row.receipts if other.request != receipt.request), receipt]
     if len(receipts) > RECEIPTS_MAX:

@@ -20,8 +20,19 @@ from quorate.app.core.records.call_id import CallOrigin
 from quorate.app.core.records.runs import Error, JournalEntry, Repair, Status
 
 __all__ = [
-    "ENDED", "VERSION", "CancelCause", "Lane", "ParentRun", "PastAttempt", "Receipt", "RowKey", "State", "TaskClaim",
-    "TaskRow", "decode_row", "encode_row",
+    "ENDED",
+    "VERSION",
+    "CancelCause",
+    "ParentRun",
+    "PastAttempt",
+    "RequestReceipt",
+    "RowKey",
+    "State",
+    "TaskClaim",
+    "TaskLane",
+    "TaskRow",
+    "decode_row",
+    "encode_row",
 ]  # fmt: skip
 
 VERSION: Final = 1
@@ -38,7 +49,7 @@ _STATUSES: Final[dict[State, Status]] = {
 }  # fmt: skip
 
 
-class Lane(NamedTuple):
+class TaskLane(NamedTuple):
     """The waiting rows of one task that have the same priority and group. They are claimed by ``(due, number)``."""
 
     priority: int
@@ -70,7 +81,7 @@ class ParentRun(msgspec.Struct, frozen=True, array_like=True):
     """Differs for each request that subscribes. The parent takes a failure only once for each token."""
 
 
-class Receipt(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class RequestReceipt(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Shows that a request has reached this row, so that no copy of it takes effect; see ``remnants.py``."""
 
     request: bytes
@@ -153,7 +164,7 @@ class TaskRow(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The workers in which a caller waits for the result. They get a hint when the run ends."""
     remind_at: float | None = None
     """When the upkeep tries again what it could not do, such as to send the outcome to ``parents``."""
-    receipts: tuple[Receipt, ...] = ()
+    receipts: tuple[RequestReceipt, ...] = ()
     is_erased: bool = False
     """Whether the run is gone, and the row remains only for its ``receipts`` or ``waiters``."""
 
@@ -163,9 +174,9 @@ class TaskRow(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         return self.task, self.id
 
     @property
-    def lane(self) -> Lane:
+    def lane(self) -> TaskLane:
         """The lane in which the row waits."""
-        return Lane(self.priority, self.group, self.task)
+        return TaskLane(self.priority, self.group, self.task)
 
     @property
     def status(self) -> Status:

@@ -24,7 +24,7 @@ from quorate.app.state.origins import next_look
 from quorate.app.tasks import transitions
 from quorate.app.tasks.editor import RowEditor
 from quorate.app.tasks.row import TaskClaim, TaskRow
-from quorate.app.tasks.stores.interface import Change, Mark, Stored
+from quorate.app.tasks.stores.interface import Change, Mark, StoredRow
 from quorate.app.transport.waiting import gather_all
 from quorate.errors import QuorateError
 
@@ -177,7 +177,7 @@ class Upkeep:
             await asyncio.sleep(RETRY_SECONDS)
         self._times.wake()
 
-    async def _wake_rows(self, rows: Sequence[Stored]) -> None:
+    async def _wake_rows(self, rows: Sequence[StoredRow]) -> None:
         now = self._keeper.now()
         changes = [Change(stored, self._follow_time(stored.row, now)) for stored in rows]
         for (_, row), is_applied in zip(changes, await self._editor.apply(changes), strict=True):

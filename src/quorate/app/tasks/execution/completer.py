@@ -12,7 +12,7 @@ from typing import Final, Protocol, final
 
 from quorate.app.tasks.editor import RowEditor
 from quorate.app.tasks.row import TaskRow
-from quorate.app.tasks.stores.interface import Change, Stored
+from quorate.app.tasks.stores.interface import Change, StoredRow
 from quorate.errors import LimitExceeded, NoRoom
 
 __all__ = ["ClaimedRow", "Completer"]
@@ -23,15 +23,15 @@ BATCH_CHANGES_MAX: Final = 256
 class ClaimedRow(Protocol):
     """A row with this worker's claim. ``claimed`` is the row as it was last read or written."""
 
-    claimed: Stored
+    claimed: StoredRow
 
     def decide(self) -> TaskRow:
         """Return what should be stored in place of ``claimed``."""
 
-    def note_stored(self, stored: Stored) -> None:
+    def note_stored(self, stored: StoredRow) -> None:
         """Note that the result of the last :meth:`decide` is durable."""
 
-    def note_read(self, stored: Stored | None) -> bool:
+    def note_read(self, stored: StoredRow | None) -> bool:
         """Note the row's present state, and return whether it still has the claim."""
 
     def note_too_large(self, error: LimitExceeded) -> None:
@@ -113,5 +113,5 @@ class Completer:
             if revision is None or new is None:
                 self._waiting[held] = self._doubted[held] = None
             else:
-                held.note_stored(Stored(new, revision))
+                held.note_stored(StoredRow(new, revision))
                 self._editor.announce(old.row, new)

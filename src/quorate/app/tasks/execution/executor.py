@@ -10,13 +10,13 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Final, Literal, NamedTuple, final
+from typing import Any, Final, Literal, NamedTuple, cast, final
 
 import msgspec
 from msgspec.structs import replace
 
 from quorate.app.core._core import Step, StepContext
-from quorate.app.core.records.runs import JournalEntry
+from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.core.records.setbacks import AnySetback, FailedAttempt, PreventedAttempt
 from quorate.app.core.records.slots import Retentions
 from quorate.app.delivery.poison import Trial, TrialNote
@@ -30,7 +30,7 @@ from quorate.app.tasks.execution.room import Room
 from quorate.app.tasks.roster import has_other_version
 from quorate.app.tasks.row import PastAttempt, RowKey, TaskRow
 from quorate.app.tasks.starts import admit
-from quorate.app.tasks.stores.interface import Stored
+from quorate.app.tasks.stores.interface import StoredRow
 from quorate.app.workflows.attempts.attempt import Attempt, Site
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.records import shorten
@@ -79,14 +79,14 @@ class Executor:
         """Return the time for rows, which is that of the median of the workers' clocks."""
         return self.engine.now() + self.engine.environment.clock_offsets.median
 
-    def begin(self, stored: Stored, tickets: Sequence[Ticket]) -> None:
+    def begin(self, stored: StoredRow, tickets: Sequence[Ticket]) -> None:
         """Make an attempt at a row that has just been claimed."""
         if (former := self.attempts.get(stored.row.key)) is not None:
             former.note_read(stored)
         execution = self.attempts[stored.row.key] = Execution(self, stored, tickets)
         execution.begin()
 
-    def give_back(self, stored: Stored) -> None:
+    def give_back(self, stored: StoredRow) -> None:
         """Let a row wait again that this worker has claimed without learning of it."""
         execution = self.attempts[stored.row.key] = Execution(self, stored, ())
         execution.give_up()
@@ -127,7 +127,7 @@ class Execution(Site):
         running ──▶ ended ──▶ gone          It is gone from any state once the row has lost its claim.
     """
 
-    def __init__(self, executor: Executor, stored: Stored, tickets: Sequence[Ticket]) -> None:
+    def __init__(self, executor: Executor, stored: StoredRow, tickets: Sequence[Ticket]) -> None:
         self._code = code = executor.codes[stored.row.task]
         Site.__init__(self, executor.engine, code.program, None, None, executor.value_max)  # type: ignore[arg-type]
         self.claimed = stored
@@ -189,7 +189,7 @@ class Execution(Site):
         if self._is_stopped or not self.may_begin():
             self._end()
             return
-        instance = program.cls.__new__(program.cls)
+        instance = object.__new__(program.cls)
         vars(instance).update(self.engine.resources[program], id=row.id, input=row.input, execution=self)
         try:
             input = program.decode(row.input, program.input_type, "the input")
@@ -209,7 +209,8 @@ class Execution(Site):
             self._fault = reason, program.first_line
             self._end_unstarted(None)
             return
-        attempt = self.attempt = Attempt(self, row, instance, step, entry, bool(row.lost_at), self._tickets)
+        record = cast("RunRecord", row)  # an attempt reads only its incarnation and its generation
+        attempt = self.attempt = Attempt(self, record, instance, step, entry, bool(row.lost_at), self._tickets)
         self._executor.started[row.task] += 1
         attempt.task = self.engine.start_eagerly(attempt.run())
 
@@ -242,7 +243,8 @@ class Execution(Site):
         if self.state != "running":
             return False
         self._entry = replace(attempt.entry)
-        self._notes.append(note := self.engine.tasks.loop.create_future())
+        note: asyncio.Future[bool] = self.engine.tasks.loop.create_future()
+        self._notes.append(note)
         self._executor.completer.add(self)
         return await asyncio.shield(note)
 
@@ -335,14 +337,14 @@ class Execution(Site):
         row = row if self._entry is None else replace(row, entry=self._entry)
         return row if self.state == "running" else transitions.give_back(row, self._executor.now(), retentions)
 
-    def note_stored(self, stored: Stored) -> None:
+    def note_stored(self, stored: StoredRow) -> None:
         """See :class:`ClaimedRow`."""
         self.claimed = stored
         self._answer_notes(self._notes_sent, True)
         if stored.row.state != "executing":
             self._leave()
 
-    def note_read(self, stored: Stored | None) -> bool:
+    def note_read(self, stored: StoredRow | None) -> bool:
         """See :class:`ClaimedRow`."""
         if self.state == "gone":
             return False

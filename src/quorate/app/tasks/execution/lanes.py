@@ -12,12 +12,12 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, final
 
 from quorate.app.runtime.tasks import Tasks
-from quorate.app.tasks.execution.turns import Turns
-from quorate.app.tasks.row import Lane
+from quorate.app.tasks.execution.turns import GroupTurns
+from quorate.app.tasks.row import TaskLane
 from quorate.app.tasks.stores.interface import Mark, TaskStore
 from quorate.errors import QuorateError
 
-__all__ = ["Lanes", "Surroundings"]
+__all__ = ["Lanes", "ProducerParts"]
 
 SURVEY_LANES = 128
 """A survey returns this many lanes, and two more for each task. So it has one whole group behind its start."""
@@ -33,7 +33,7 @@ PAUSE_SECONDS_MAX: Final = 1.0
 RETRY_SECONDS: Final = 0.25
 
 
-class Surroundings(NamedTuple):
+class ProducerParts(NamedTuple):
     """What the producers of one worker share. ``wake`` makes the worker plan its next request."""
 
     store: TaskStore
@@ -46,9 +46,9 @@ class Surroundings(NamedTuple):
 class Lanes:
     """The known lanes: for each priority and group, the tasks that may have rows there."""
 
-    def __init__(self, surroundings: Surroundings) -> None:
+    def __init__(self, surroundings: ProducerParts) -> None:
         self.known: Final[dict[int, dict[str, dict[str, None]]]] = {}
-        self.turns: Final = Turns()
+        self.turns: Final = GroupTurns()
         self.is_window = False
         """Whether one priority has so many groups that only the next ones are known. Each is dropped after its turn."""
         self._store, self._tasks, self._wake, self._count_workers = surroundings
@@ -65,7 +65,7 @@ class Lanes:
         """How many times in a row this worker has been woken in vain."""
         self._has_news = self._is_pausing = False
 
-    def add(self, lane: Lane) -> None:
+    def add(self, lane: TaskLane) -> None:
         """Note that a lane may have rows."""
         self.known.setdefault(lane.priority, {}).setdefault(lane.group, {})[lane.task] = None
         if len(self.known) + len(self.known[lane.priority]) > KNOWN_LANES_MAX:
@@ -129,7 +129,7 @@ class Lanes:
         now = time.monotonic()
         self._fresh_until = now + min(max(FRESH_FACTOR * (now - began), FRESH_SECONDS_MIN), FRESH_SECONDS_MAX)
 
-    async def _read_window(self, tasks: frozenset[str], first_lanes: list[Lane], limit: int) -> list[Lane]:
+    async def _read_window(self, tasks: frozenset[str], first_lanes: list[TaskLane], limit: int) -> list[TaskLane]:
         """Return the lanes of the highest priority whose turns are next."""
         priority = first_lanes[0].priority
         _, group = max(self.turns.last(task, priority) for task in tasks)

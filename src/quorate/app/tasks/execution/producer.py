@@ -10,10 +10,10 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, final
 
 from quorate.app.limits.client import PermitClient, Ticket
-from quorate.app.tasks.execution.lanes import Lanes, Surroundings
+from quorate.app.tasks.execution.lanes import Lanes, ProducerParts
 from quorate.app.tasks.execution.permits import LimitedTask
 from quorate.app.tasks.execution.room import RoomPlan
-from quorate.app.tasks.row import Lane
+from quorate.app.tasks.row import TaskLane
 from quorate.app.tasks.stores.interface import Claimed, Want
 
 __all__ = ["Order", "Producer"]
@@ -35,7 +35,7 @@ class Order(NamedTuple):
 class Producer:
     """The tasks of one queue in one worker. ``limits`` has the client of each task that has a ``limit=``."""
 
-    def __init__(self, surroundings: Surroundings, tasks: Sequence[str], limits: Mapping[str, PermitClient]) -> None:
+    def __init__(self, surroundings: ProducerParts, tasks: Sequence[str], limits: Mapping[str, PermitClient]) -> None:
         self.lanes: Final = Lanes(surroundings)
         self.limited: Final = {task: LimitedTask(surroundings, task, limits[task]) for task in tasks if task in limits}
         self.claimed_at = 0.0
@@ -53,7 +53,7 @@ class Producer:
         for task, limited in self.limited.items():
             limited.allow(task in tasks)
 
-    def note_row(self, lane: Lane) -> None:
+    def note_row(self, lane: TaskLane) -> None:
         """Note a row that this worker has made waiting, which is faster than to hear of it from the store."""
         if lane.task in self._allowed:
             self.lanes.add(lane)

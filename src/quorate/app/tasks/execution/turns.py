@@ -12,7 +12,7 @@ from typing import Final, final
 
 import msgspec
 
-__all__ = ["Turn", "Turns"]
+__all__ = ["GroupTurns", "Turn"]
 
 type Turn = tuple[int, str]
 
@@ -23,7 +23,7 @@ _decode: Final = msgspec.msgpack.Decoder(dict[int, tuple[int, str]]).decode
 
 
 @final
-class Turns:
+class GroupTurns:
     """The last turns of the tasks of one queue."""
 
     def __init__(self) -> None:

@@ -20,8 +20,8 @@ from quorate.app.tasks.editor import RowEditor
 from quorate.app.tasks.intake.staging import FENCE, MOVER, StagedStore
 from quorate.app.tasks.new_rows import check_same_input, start_arguments
 from quorate.app.tasks.roster import counters_of
-from quorate.app.tasks.row import Lane, TaskRow
-from quorate.app.tasks.stores.interface import Fence, Mark, Want
+from quorate.app.tasks.row import TaskLane, TaskRow
+from quorate.app.tasks.stores.interface import InsertFence, Mark, Want
 from quorate.app.workflows.replay.program import Program
 from quorate.errors import InvalidArgument, QuorateError
 
@@ -46,7 +46,7 @@ class StagingMover:
         self._store, self._staging, self._editor = store, store.staging, editor
         self._programs, self._table, self._tasks, self._get_name = programs, table, tasks, get_name
         self._seen_table: object = None
-        self._fence: Fence | None = None
+        self._fence: InsertFence | None = None
         self._next_lanes: tuple[int, str] | None = None
         """Where the next survey begins, if the highest priority has more lanes than one batch serves."""
         self._taken_revisions: Collection[object] = ()
@@ -131,7 +131,7 @@ class StagingMover:
             self._announce(await self._store.take_and_move(delayed))
         return bool(lanes or delayed), (survey.mark, time_mark)
 
-    async def _move_lanes(self, lanes: Sequence[Lane]) -> None:
+    async def _move_lanes(self, lanes: Sequence[TaskLane]) -> None:
         fence = self._fence = self._fence or await self._store.read_fence(FENCE)
         count = max(BATCH_ROWS // len(lanes), 1)
         wants = [Want(lane.priority, lane.group, (lane.task,), count) for lane in lanes]
@@ -163,5 +163,5 @@ class StagingMover:
         return False
 
 
-def _first_priority(lanes: Sequence[Lane]) -> list[Lane]:
+def _first_priority(lanes: Sequence[TaskLane]) -> list[TaskLane]:
     return list(itertools.takewhile(lambda lane: lane.priority == lanes[0].priority, lanes))

@@ -24,7 +24,7 @@ from quorate.app.core.records.runs import Error, Status
 from quorate.app.delivery.row_starts import ENQUEUE_SOURCE
 from quorate.app.tasks import remnants
 from quorate.app.tasks.row import RowKey, State, TaskClaim, TaskRow
-from quorate.app.tasks.stores.interface import Change, Counts, Exchanged, Fence, Stored, TaskStore, Want
+from quorate.app.tasks.stores.interface import Change, Counts, Exchanged, InsertFence, StoredRow, TaskStore, Want
 from quorate.errors import Moved
 
 __all__ = ["FENCE", "MOVER", "StagedStore", "refused_copy"]
@@ -41,7 +41,7 @@ _log = logging.getLogger("quorate.app")
 
 
 class _StagedRevision(NamedTuple):
-    stored: Stored
+    stored: StoredRow
 
 
 @final
@@ -71,7 +71,7 @@ class StagedStore:
 
     # Reading
 
-    async def get(self, keys: Sequence[RowKey]) -> list[Stored | None]:
+    async def get(self, keys: Sequence[RowKey]) -> list[StoredRow | None]:
         """See :class:`TaskStore`."""
         rows = await self.table.get(keys)
         if not (absent := [place for place, stored in enumerate(rows) if _is_absent(stored)]):
@@ -91,9 +91,9 @@ class StagedStore:
         after: tuple[float, str] | None,
         reverse: bool,
         limit: int,
-    ) -> list[Stored]:
+    ) -> list[StoredRow]:
         """See :class:`TaskStore`."""
-        staged: list[Stored] = []
+        staged: list[StoredRow] = []
         if status in ("queued", "running"):
             staged = await self.staging.list_rows(task, status, after=after, reverse=reverse, limit=limit)
         rows = await self.table.list_rows(task, status, after=after, reverse=reverse, limit=limit)
@@ -114,7 +114,7 @@ class StagedStore:
             counts[task] = Counts(dict(by_state), min(dues, default=None), own.recent + staged.recent)
         return counts
 
-    async def read_all(self) -> AsyncIterator[list[Stored]]:
+    async def read_all(self) -> AsyncIterator[list[StoredRow]]:
         """See :class:`TaskStore`. No row may move meanwhile."""
         async for page in self.table.read_all():
             yield page
@@ -126,7 +126,7 @@ class StagedStore:
     # Writing
 
     async def insert(
-        self, rows: Sequence[TaskRow], *, may_use_reserve: bool = False, fence: Fence | None = None
+        self, rows: Sequence[TaskRow], *, may_use_reserve: bool = False, fence: InsertFence | None = None
     ) -> list[bool]:
         """See :class:`TaskStore`."""
         keys = [row.key for row in rows if not row.has_random_id] if self.is_staging_used() else []
@@ -158,20 +158,20 @@ class StagedStore:
 
     # Moving
 
-    async def take_and_move(self, rows: Sequence[Stored]) -> list[TaskRow]:
+    async def take_and_move(self, rows: Sequence[StoredRow]) -> list[TaskRow]:
         """Take staged rows, also from other movers, unless they have changed. Then :meth:`move` them."""
         fence = await self.table.read_fence(FENCE, advance=any(stored.row.claim is not None for stored in rows))
         claim = replace(MOVER, number=fence.number)
         changes = [Change(stored, replace(stored.row, state="executing", claim=claim)) for stored in rows]
         revisions = (await self.staging.exchange(changes)).revisions
         taken = [
-            Stored(new, revision)
+            StoredRow(new, revision)
             for (_, new), revision in zip(changes, revisions, strict=True)
             if new is not None and revision is not None
         ]
         return await self.move(taken, fence)
 
-    async def move(self, taken: Sequence[Stored], fence: Fence) -> list[TaskRow]:
+    async def move(self, taken: Sequence[StoredRow], fence: InsertFence) -> list[TaskRow]:
         """Move rows that were taken after the fence was read. Return those that are new in the table. Raises Moved."""
         if not taken:
             return []
@@ -185,7 +185,9 @@ class StagedStore:
         await self.staging.exchange([Change(stored, None) for stored in taken])
         return inserted
 
-    async def _settle_taken_ids(self, rows: list[TaskRow], fence: Fence, inserted: list[TaskRow]) -> list[TaskRow]:
+    async def _settle_taken_ids(
+        self, rows: list[TaskRow], fence: InsertFence, inserted: list[TaskRow]
+    ) -> list[TaskRow]:
         """Handle rows whose ids the table has, and return the rows that have to be inserted next."""
         remaining: list[TaskRow] = []
         for row, stored in zip(rows, await self.table.get([row.key for row in rows]), strict=True):
@@ -206,7 +208,7 @@ class StagedStore:
         return new.incarnation != old.incarnation and new.input != old.input and self.find_conflict(new, old)
 
 
-def _is_absent(stored: Stored | None) -> bool:
+def _is_absent(stored: StoredRow | None) -> bool:
     return stored is None or stored.row.is_erased
 
 
@@ -214,8 +216,8 @@ def _unclaimed(row: TaskRow) -> TaskRow:
     return replace(row, state="delayed" if row.due > row.enqueued else "waiting", claim=None)
 
 
-def _shown(staged: Stored) -> Stored:
-    return Stored(_unclaimed(staged.row), _StagedRevision(staged))
+def _shown(staged: StoredRow) -> StoredRow:
+    return StoredRow(_unclaimed(staged.row), _StagedRevision(staged))
 
 
 def refused_copy(row: TaskRow) -> TaskRow:

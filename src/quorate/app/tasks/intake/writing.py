@@ -29,7 +29,7 @@ from quorate.app.tasks import remnants
 from quorate.app.tasks.editor import RowEditor
 from quorate.app.tasks.row import RowKey, TaskRow
 from quorate.app.tasks.stores import keys
-from quorate.app.tasks.stores.interface import Change, Stored
+from quorate.app.tasks.stores.interface import Change, StoredRow
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Flow
 from quorate.errors import LimitExceeded, Moved, QuorateError, Unsupported
@@ -77,7 +77,7 @@ def store_rows(core: Core, rows: Rows, timeout: float | None) -> Flow[list[TaskR
 
 class _Access(Protocol):
     def insert(self, rows: Rows) -> _Steps[list[bool]]: ...
-    def get(self, row_keys: Sequence[RowKey]) -> _Steps[list[Stored | None]]: ...
+    def get(self, row_keys: Sequence[RowKey]) -> _Steps[list[StoredRow | None]]: ...
     def change(self, changes: Sequence[Change]) -> _Steps[list[bool]]: ...
 
 
@@ -114,7 +114,7 @@ class _WorkerAccess:
     def insert(self, rows: Rows) -> _Steps[list[bool]]:
         return self._editor.insert(rows).__await__()
 
-    def get(self, row_keys: Sequence[RowKey]) -> _Steps[list[Stored | None]]:
+    def get(self, row_keys: Sequence[RowKey]) -> _Steps[list[StoredRow | None]]:
         return self._editor.store.get(row_keys).__await__()
 
     def change(self, changes: Sequence[Change]) -> _Steps[list[bool]]:
@@ -145,7 +145,7 @@ class _ClientAccess:
             except Moved:
                 yield from _allow_enqueuing(core, rows[0].task, self._timeout)
 
-    def get(self, row_keys: Sequence[RowKey]) -> Flow[list[Stored | None]]:
+    def get(self, row_keys: Sequence[RowKey]) -> Flow[list[StoredRow | None]]:
         # If the table has just gone, the rows count as missing, and their insertion finds the new place.
         return (yield from self._driver.get_rows(self._core, row_keys, self._timeout)) or [None] * len(row_keys)
 

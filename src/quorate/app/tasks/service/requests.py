@@ -23,7 +23,7 @@ from quorate.app.runtime.incoming import Incoming
 from quorate.app.state.runs import HOLD_SECONDS
 from quorate.app.tasks import remnants
 from quorate.app.tasks.editor import RowEditor
-from quorate.app.tasks.row import Receipt, RowKey, TaskRow
+from quorate.app.tasks.row import RequestReceipt, RowKey, TaskRow
 from quorate.app.tasks.stores.interface import Change
 from quorate.errors import LimitExceeded, Moved
 
@@ -59,16 +59,16 @@ class RowRequest:
         # An operator's retry gives a message another name in its outbox, and then it may take effect after a skip.
         self.id = bytes.fromhex(fingerprint(incoming.id.caller, incoming.id.number, incoming.extra.message)[:24])
 
-    def _new_receipt(self, outcome: Literal["created", "done", "skipped"]) -> Receipt:
+    def _new_receipt(self, outcome: Literal["created", "done", "skipped"]) -> RequestReceipt:
         incoming, seconds = self._incoming, 0.0
         if incoming.kind != "message":
             seconds = incoming.id.expires - time.monotonic() + (RETRY_MARGIN_SECONDS if incoming.id.number else 0.0)
             seconds = seconds if incoming.id.origin is None else min(seconds, HOLD_SECONDS)
         if incoming.extra.inherited or outcome == "skipped":
             seconds = max(seconds, HOLD_SECONDS)
-        return Receipt(self.id, self.now + seconds if seconds else 0.0, outcome)
+        return RequestReceipt(self.id, self.now + seconds if seconds else 0.0, outcome)
 
-    def _find_receipt(self, row: TaskRow | None) -> Receipt | None:
+    def _find_receipt(self, row: TaskRow | None) -> RequestReceipt | None:
         receipt = None if row is None else remnants.find_receipt(row, self.id)
         has_key_expired = receipt is not None and self._incoming.id.is_from_key and receipt.until < self.now
         return None if has_key_expired else receipt

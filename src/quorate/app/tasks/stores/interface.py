@@ -10,10 +10,10 @@ from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from typing import Final, Literal, NamedTuple, Protocol
 
 from quorate.app.core.records.runs import Status
-from quorate.app.tasks.row import Lane, RowKey, State, TaskClaim, TaskRow
+from quorate.app.tasks.row import RowKey, State, TaskClaim, TaskLane, TaskRow
 
 __all__ = [
-    "RECENT_SECONDS", "Change", "Claimed", "Counts", "Exchanged", "Fence", "Mark", "News", "Stored", "Survey",
+    "RECENT_SECONDS", "Change", "Claimed", "Counts", "Exchanged", "InsertFence", "Mark", "News", "StoredRow", "Survey",
     "TaskStore", "TimeIndex", "Want",
 ]  # fmt: skip
 
@@ -25,7 +25,7 @@ type TimeIndex = Literal["wake_at", "erase_at", "spare_at"]
 """An attribute of :class:`TaskRow` by which rows can be found."""
 
 
-class Stored(NamedTuple):
+class StoredRow(NamedTuple):
     """A row as it was read. Each write or claim gives it another ``revision``, and so does erasing and inserting it."""
 
     row: TaskRow
@@ -35,11 +35,11 @@ class Stored(NamedTuple):
 class Change(NamedTuple):
     """Replaces a row, or erases it if ``new`` is None, provided that it has not changed since it was read."""
 
-    old: Stored
+    old: StoredRow
     new: TaskRow | None
 
 
-class Fence(NamedTuple):
+class InsertFence(NamedTuple):
     """A value of one of the store's counters. An insertion with a fence takes effect only while the counter has it."""
 
     name: str
@@ -61,7 +61,7 @@ class Claimed(NamedTuple):
     There may be fewer than were wanted, even none, although ``has_more`` is true, as when the rows are large.
     """
 
-    rows: Sequence[Stored]
+    rows: Sequence[StoredRow]
     has_more: bool
 
 
@@ -82,7 +82,7 @@ class Survey(NamedTuple):
     the same group.
     """
 
-    lanes: Sequence[Lane]
+    lanes: Sequence[TaskLane]
     is_complete: bool
     """Whether no further lane follows."""
     turns: Mapping[str, bytes]
@@ -92,7 +92,7 @@ class Survey(NamedTuple):
 class News(NamedTuple):
     """All lanes that have got a row between two marks, or None if the driver cannot tell which."""
 
-    lanes: Collection[Lane] | None
+    lanes: Collection[TaskLane] | None
     mark: Mark
 
 
@@ -114,7 +114,7 @@ class TaskStore(Protocol):
         """The size of the largest input, and of the largest result. One row may have both."""
 
     async def insert(
-        self, rows: Sequence[TaskRow], *, may_use_reserve: bool = False, fence: Fence | None = None
+        self, rows: Sequence[TaskRow], *, may_use_reserve: bool = False, fence: InsertFence | None = None
     ) -> list[bool]:
         """Store rows of any state, and return for each whether it is new. A row whose key exists is left out.
 
@@ -122,10 +122,10 @@ class TaskStore(Protocol):
         ``fence`` has changed. Earlier rows of the call may be stored then.
         """
 
-    async def read_fence(self, name: str, *, advance: bool = False) -> Fence:
+    async def read_fence(self, name: str, *, advance: bool = False) -> InsertFence:
         """Return a counter. With ``advance``, first give it a new value, which shuts out all earlier fences."""
 
-    async def get(self, keys: Sequence[RowKey]) -> list[Stored | None]:
+    async def get(self, keys: Sequence[RowKey]) -> list[StoredRow | None]:
         """Return the row of each key."""
 
     async def exchange(
@@ -141,7 +141,7 @@ class TaskStore(Protocol):
     async def survey(self, tasks: Collection[str], start: tuple[int, str] | None, limit: int) -> Survey:
         """Return up to ``limit`` lanes of these tasks, from the priority and group ``start`` on."""
 
-    async def peek(self, lanes: Sequence[Lane], count: int) -> list[list[float]]:
+    async def peek(self, lanes: Sequence[TaskLane], count: int) -> list[list[float]]:
         """Return the ``due`` of the first ``count`` rows of each lane. This is only a hint, and needs no standby."""
 
     async def wait_for_rows(self, tasks: Collection[str], since: Mark) -> News:
@@ -150,19 +150,19 @@ class TaskStore(Protocol):
         The driver listens only while somebody waits, or shortly after, so a busy worker pays nothing for new rows.
         """
 
-    async def find_due(self, index: TimeIndex, until: float, limit: int) -> tuple[list[Stored], float | None, Mark]:
+    async def find_due(self, index: TimeIndex, until: float, limit: int) -> tuple[list[StoredRow], float | None, Mark]:
         """Return up to ``limit`` rows whose time is at most ``until``, the earliest first, and the next row's time."""
 
     async def wait_for_times(self, since: Mark) -> None:
         """Return when a row has got a new ``wake_at`` after a mark, or sometimes without a reason."""
 
-    async def find_executing(self, worker: str | None = None) -> list[Stored]:
+    async def find_executing(self, worker: str | None = None) -> list[StoredRow]:
         """Return the rows that a worker with this name has claimed, or those of all workers."""
 
     async def list_rows(
         self, task: str, status: Status | Literal["retrying"], *, after: tuple[float, str] | None, reverse: bool,
         limit: int,
-    ) -> list[Stored]:  # fmt: skip
+    ) -> list[StoredRow]:  # fmt: skip
         """Return up to ``limit`` rows by ``(enqueued, id)``, from the position behind ``after`` on.
 
         The rows in the state "retrying" are ordered by ``(due, id)`` instead. Remnants may be listed.
@@ -171,7 +171,7 @@ class TaskStore(Protocol):
     async def count(self, now: float, *, with_ended: bool = False) -> dict[str, Counts]:
         """Count the rows of each task, without remnants. Completed and canceled rows count only ``with_ended``."""
 
-    def read_all(self) -> AsyncIterator[list[Stored]]:
+    def read_all(self) -> AsyncIterator[list[StoredRow]]:
         """Yield all rows in pages, as for an export."""
 
     async def clear(self) -> None:

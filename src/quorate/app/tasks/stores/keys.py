@@ -16,17 +16,17 @@ from quorate.app.core._core import run_value_max
 from quorate.app.core.records.runs import Status
 from quorate.app.stores.reserve import read_usage
 from quorate.app.stores.reverse_scan import read_backward
-from quorate.app.tasks.row import Lane, RowKey, TaskClaim, TaskRow
+from quorate.app.tasks.row import RowKey, TaskClaim, TaskLane, TaskRow
 from quorate.app.tasks.stores.headroom import Headroom
 from quorate.app.tasks.stores.interface import (
     Change,
     Claimed,
     Counts,
     Exchanged,
-    Fence,
+    InsertFence,
     Mark,
     News,
-    Stored,
+    StoredRow,
     Survey,
     TimeIndex,
     Want,
@@ -71,6 +71,8 @@ __all__ = ["KeyTaskStore", "change_rows", "get_rows", "insert_rows"]
 PAGE_ROWS: Final = 256
 TURNS_MAX: Final = 4
 """How many turns one exchange stores. The others get lost."""
+PAGE_BYTES: Final = 16 << 20
+FIRST_PAGE_ROWS: Final = 16
 WATCH_SECONDS: Final = 30.0
 """After this time without a change, a wait ends anyway. A store that was restored may never reach its mark."""
 
@@ -98,7 +100,7 @@ class KeyTaskStore:
     # Writing
 
     async def insert(
-        self, rows: Sequence[TaskRow], *, may_use_reserve: bool = False, fence: Fence | None = None
+        self, rows: Sequence[TaskRow], *, may_use_reserve: bool = False, fence: InsertFence | None = None
     ) -> list[bool]:
         """See :class:`TaskStore`."""
         self._latest_enqueue = max((row.enqueued for row in rows), default=self._latest_enqueue)
@@ -111,13 +113,13 @@ class KeyTaskStore:
                 raise after_effect(error, f"{error.stored} tasks are stored") from error
             raise
 
-    async def read_fence(self, name: str, *, advance: bool = False) -> Fence:
+    async def read_fence(self, name: str, *, advance: bool = False) -> InsertFence:
         """See :class:`TaskStore`."""
         core, key = self._core, self._layout.fences + name.encode()
         if advance:
-            return Fence(name, (await self._run(commit(core, [], [do_put(key, b"")]))).revision)
+            return InsertFence(name, (await self._run(commit(core, [], [do_put(key, b"")]))).revision)
         entry = await self._run(core.backend.get(key, False, core.timeout))
-        return Fence(name, 0 if entry is None else entry.mod_revision)
+        return InsertFence(name, 0 if entry is None else entry.mod_revision)
 
     async def exchange(
         self, changes: Sequence[Change], wants: Sequence[Want] = (), claim: TaskClaim | None = None,
@@ -172,7 +174,7 @@ class KeyTaskStore:
         """See :class:`TaskStore`."""
         return await self._run(survey_lanes(self._core, tasks, start, limit))
 
-    async def peek(self, lanes: Sequence[Lane], count: int) -> list[list[float]]:
+    async def peek(self, lanes: Sequence[TaskLane], count: int) -> list[list[float]]:
         """See :class:`TaskStore`."""
         fronts = await read_each(lanes, lambda lane: self._run(read_front(self._core, lane, count)))
         return [[decode_time(name) for name, _ in fronts[lane][0]] for lane in lanes]
@@ -185,7 +187,7 @@ class KeyTaskStore:
             markers, mark = await self._watch(min(folders), prefix_end(max(folders)), mark)
             if markers is None:
                 return News(None, mark)
-            lanes: list[Lane] = [lane for lane in map(layout.lane_of, markers) if lane.task in tasks]
+            lanes: list[TaskLane] = [lane for lane in map(layout.lane_of, markers) if lane.task in tasks]
             if lanes:
                 return News(lanes, mark)
 
@@ -205,24 +207,30 @@ class KeyTaskStore:
 
     # Reading
 
-    async def get(self, keys: Sequence[RowKey]) -> list[Stored | None]:
+    async def get(self, keys: Sequence[RowKey]) -> list[StoredRow | None]:
         """See :class:`TaskStore`."""
         return await self._run(get_rows(self._core, keys))
 
-    async def find_due(self, index: TimeIndex, until: float, limit: int) -> tuple[list[Stored], float | None, Mark]:
+    async def find_due(self, index: TimeIndex, until: float, limit: int) -> tuple[list[StoredRow], float | None, Mark]:
         """See :class:`TaskStore`."""
         folder, mark = self._layout.times[index], await self._run(read_mark(self._core))
         page = await self._run(list_earliest(self._core, folder, limit + 1))
-        keys, next_time = list[RowKey](), None
-        for key in page.keys:
-            if (seconds := decode_time(entry := key[len(folder) :])) > until or len(keys) == limit:
-                next_time = seconds
-                break
-            keys.append(_row_key_of(entry[TIME_BYTES:]))
-        rows = [stored for stored in await self.get(keys) if stored and _is_due(getattr(stored.row, index), until)]
-        return rows, next_time, mark or page.revision
+        entries = [key[len(folder) :] for key in page.keys]
+        keys = [_row_key_of(entry[TIME_BYTES:]) for entry in entries[:limit] if decode_time(entry) <= until]
+        read = await self._get_first(keys)
+        rows = [stored for stored in read if stored and _is_due(getattr(stored.row, index), until)]
+        return rows, decode_time(entries[len(read)]) if entries[len(read) :] else None, mark or page.revision
 
-    async def find_executing(self, worker: str | None = None) -> list[Stored]:
+    async def _get_first(self, keys: Sequence[RowKey]) -> list[StoredRow | None]:
+        """Return the rows of the first keys, until they have about ``PAGE_BYTES``."""
+        rows, size = list[StoredRow | None](), 0
+        while len(rows) < len(keys) and size < PAGE_BYTES:
+            count = max(min(3 * len(rows), len(rows) * (PAGE_BYTES - size) // max(size, 1)), FIRST_PAGE_ROWS)
+            rows += (page := await self.get(keys[len(rows) : len(rows) + count]))
+            size += sum(len(row.input) + len(row.entry.value if row.entry else b"") for row, _ in filter(None, page))
+        return rows
+
+    async def find_executing(self, worker: str | None = None) -> list[StoredRow]:
         """See :class:`TaskStore`."""
         core = self._core
         entries = await self._run(
@@ -238,10 +246,10 @@ class KeyTaskStore:
     async def list_rows(
         self, task: str, status: Status | Literal["retrying"], *, after: tuple[float, str] | None, reverse: bool,
         limit: int,
-    ) -> list[Stored]:  # fmt: skip
+    ) -> list[StoredRow]:  # fmt: skip
         """See :class:`TaskStore`."""
         position = None if after is None else encode_time(after[0]) + after[1].encode()
-        rows: list[Stored] = []
+        rows: list[StoredRow] = []
         kinds = (DUE[status],) if status == "retrying" else LISTED[status]
         folders = [self._layout.index + task_folder(task) + kind for kind in kinds]
         while wanted := limit - len(rows):
@@ -283,7 +291,7 @@ class KeyTaskStore:
         end = folder + prefix_end(encode_time(self._latest_enqueue))
         return await self._run(core.backend.count(folder, end, False, core.timeout))
 
-    async def read_all(self) -> AsyncIterator[list[Stored]]:
+    async def read_all(self) -> AsyncIterator[list[StoredRow]]:
         """See :class:`TaskStore`."""
         folder = start = self._layout.ids
         # ZooKeeper and Consul list a whole folder for each page.

@@ -13,8 +13,8 @@ from typing import Final
 
 from quorate.api.core import Core
 from quorate.app.common.entropy import random_bits
-from quorate.app.tasks.row import Lane
-from quorate.app.tasks.stores.interface import Claimed, Stored, Want
+from quorate.app.tasks.row import TaskLane
+from quorate.app.tasks.stores.interface import Claimed, StoredRow, Want
 from quorate.app.tasks.stores.keys_layout import layout_of
 from quorate.app.tasks.stores.keys_reads import Entry, get_keys, list_earliest, list_keys, load_rows
 from quorate.app.tasks.stores.keys_writes import commit, has_succeeded, operation_budget
@@ -54,7 +54,7 @@ def claim_by_reading(core: Core, want: Want, stamp: bytes, contention: Contentio
         first = count * (random_bits(32) % math.ceil(len(keys) / count))
         chosen = keys[first : first + count]
         existing = yield from get_keys(core, chosen)
-        conditions, operations, values, size = [], [], {}, 0
+        conditions, operations, values, size = [], list[bytes](), dict[bytes, bytes](), 0
         for home in (existing[key] for key in chosen if key in existing):
             key, value = layout.claims + home.key[len(layout.waiting) :], stamp + home.value
             if (size := size + len(value)) > service.value_max // 2 and values:
@@ -70,7 +70,7 @@ def claim_by_reading(core: Core, want: Want, stamp: bytes, contention: Contentio
     return Claimed([], True)
 
 
-def load_claimed(core: Core, homes: list[Entry]) -> Flow[list[Stored]]:
+def load_claimed(core: Core, homes: list[Entry]) -> Flow[list[StoredRow]]:
     """Like :func:`load_rows`, with an error that does not deny the claim."""
     with having_done("the tasks are claimed"):
         return (yield from load_rows(core, homes))
@@ -80,14 +80,14 @@ def _list_first(core: Core, want: Want, limit: int) -> Flow[tuple[list[bytes], b
     """Return the first waiting keys of the wanted lanes, and whether more follow."""
     lanes, has_more = [], False
     for task in want.tasks:
-        front, is_longer = yield from read_front(core, Lane(want.priority, want.group, task), limit)
+        front, is_longer = yield from read_front(core, TaskLane(want.priority, want.group, task), limit)
         lanes.append(front)
         has_more |= is_longer
     keys = [key for _, key in heapq.merge(*lanes)]
     return keys[:limit], has_more or len(keys) > limit
 
 
-def read_front(core: Core, lane: Lane, limit: int) -> Flow[tuple[list[tuple[bytes, bytes]], bool]]:
+def read_front(core: Core, lane: TaskLane, limit: int) -> Flow[tuple[list[tuple[bytes, bytes]], bool]]:
     """Return the first keys of a lane, each after its name in the lane, and whether more follow.
 
     An empty lane loses its marker.

@@ -32,12 +32,27 @@ import msgspec
 from msgspec.structs import replace
 
 from quorate.app.core.records.runs import Status
-from quorate.app.tasks.row import Lane, RowKey, State, TaskClaim, TaskRow, decode_row
+from quorate.app.tasks.row import RowKey, State, TaskClaim, TaskLane, TaskRow, decode_row
 from quorate.app.tasks.stores.interface import TimeIndex
 
 __all__ = [
-    "DUE", "INPUT_MARK", "LISTED", "NUMBER_BYTES", "PLACE_MARK", "PLAIN", "TIME_BYTES", "TOKEN_BYTES", "Home",
-    "KeyLayout", "claim_in", "decode_time", "decode_value", "encode_time", "layout_of", "stamp_of", "task_folder",
+    "DUE",
+    "INPUT_MARK",
+    "LISTED",
+    "NUMBER_BYTES",
+    "PLACE_MARK",
+    "PLAIN",
+    "TIME_BYTES",
+    "TOKEN_BYTES",
+    "KeyLayout",
+    "RowHome",
+    "claim_in",
+    "decode_time",
+    "decode_value",
+    "encode_time",
+    "layout_of",
+    "stamp_of",
+    "task_folder",
     "task_of",
 ]  # fmt: skip
 
@@ -64,7 +79,7 @@ _STAMP_HEAD_BYTES: Final = 5
 _decode_claim: Final = msgspec.msgpack.Decoder(TaskClaim).decode
 
 
-class Home(NamedTuple):
+class RowHome(NamedTuple):
     """The revision of a row in this driver. ``token`` names the key of its input, and is empty if it has none."""
 
     key: bytes
@@ -114,10 +129,10 @@ class KeyLayout:
         """Return the marker of a lane."""
         return b"%b%b%08x%b" % (self.lanes, task_folder(task), _RANK_ZERO - priority, group.encode())
 
-    def lane_of(self, marker: bytes) -> Lane:
+    def lane_of(self, marker: bytes) -> TaskLane:
         """Return the lane of a marker."""
         task, _, rest = marker[len(self.lanes) :].partition(b"/")
-        return Lane(_RANK_ZERO - int(rest[:8], 16), rest[8:].decode(), task_of(task))
+        return TaskLane(_RANK_ZERO - int(rest[:8], 16), rest[8:].decode(), task_of(task))
 
     @staticmethod
     @functools.lru_cache(maxsize=4096)

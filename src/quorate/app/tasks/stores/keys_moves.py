@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from quorate.aio import Client
 from quorate.api.core import Core
 from quorate.app.tasks.row import TaskClaim, decode_row
-from quorate.app.tasks.stores.interface import Claimed, Stored, Want
+from quorate.app.tasks.stores.interface import Claimed, StoredRow, Want
 from quorate.app.tasks.stores.keys_claims import load_claimed
-from quorate.app.tasks.stores.keys_layout import INPUT_MARK, Home, KeyLayout, layout_of
+from quorate.app.tasks.stores.keys_layout import INPUT_MARK, KeyLayout, RowHome, layout_of
 from quorate.client.flow import Flow
 from quorate.client.native import GOODBYE_SECONDS, TTL_SECONDS
 from quorate.client.outcomes import checked
@@ -117,7 +117,7 @@ def read_claimed(
         checked(Result(Status.LIMIT, ResultFlag(0), revision, limit))
     for moved, has_more, _ in outcomes:
         rows = [
-            Stored(replace(decode_row(value), state="executing", claim=claim), Home(key, revision, b""))
+            StoredRow(replace(decode_row(value), state="executing", claim=claim), RowHome(key, revision, b""))
             for key, value in moved
             if not value.startswith(INPUT_MARK)
         ]

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from quorate.api.core import Core
 from quorate.app.tasks.row import RowKey
-from quorate.app.tasks.stores.interface import Stored
-from quorate.app.tasks.stores.keys_layout import PLACE_MARK, Home, decode_value, layout_of
+from quorate.app.tasks.stores.interface import StoredRow
+from quorate.app.tasks.stores.keys_layout import PLACE_MARK, RowHome, decode_value, layout_of
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
 from quorate.client.native import NativeBackend
@@ -97,17 +97,17 @@ def get_keys(core: Core, keys: Sequence[bytes], timeout: float | None = None) ->
     return {row.key: row for row in rows if row is not None}
 
 
-def get_rows(core: Core, keys: Sequence[RowKey], timeout: float | None = None) -> Flow[list[Stored | None]]:
+def get_rows(core: Core, keys: Sequence[RowKey], timeout: float | None = None) -> Flow[list[StoredRow | None]]:
     """Return the row of each key, in the app whose namespace ``core`` has.
 
     A home has the whole row, so the reads need no common revision. If a row has moved between them, they are repeated.
     """
     layout = layout_of(core.prefix)
-    rows: dict[RowKey, Stored] = {}
+    rows: dict[RowKey, StoredRow] = {}
     unread = [layout.id_key(key) for key in keys]
     while unread:
         existing = yield from get_keys(core, unread, timeout)
-        homes, places = [], []
+        homes, places = [], list[bytes]()
         for entry in existing.values():
             if (value := entry.value).startswith(PLACE_MARK):
                 places += layout.waiting + value[1:], layout.claims + value[1:]
@@ -121,20 +121,20 @@ def get_rows(core: Core, keys: Sequence[RowKey], timeout: float | None = None) -
     return [rows.get(key) for key in keys]
 
 
-def load_rows(core: Core, homes: Iterable[Entry], timeout: float | None = None) -> Flow[list[Stored]]:
+def load_rows(core: Core, homes: Iterable[Entry], timeout: float | None = None) -> Flow[list[StoredRow]]:
     """Decode homes, and add the large inputs. A row whose input is gone has changed meanwhile, and is left out."""
-    layout, rows, input_keys = layout_of(core.prefix), list[Stored](), dict[int, bytes]()
+    layout, rows, input_keys = layout_of(core.prefix), list[StoredRow](), dict[int, bytes]()
     for key, value, revision in homes:
         row, token = decode_value(value)
         if token:
             input_keys[len(rows)] = layout.input_key(row.task, token)
-        rows.append(Stored(row, Home(key, revision, token)))
+        rows.append(StoredRow(row, RowHome(key, revision, token)))
     if not input_keys:
         return rows
     inputs = yield from get_keys(core, list(input_keys.values()), timeout)
     for position, key in reversed(input_keys.items()):
         if key in inputs:
-            rows[position] = Stored(replace(rows[position].row, input=inputs[key].value), rows[position].revision)
+            rows[position] = StoredRow(replace(rows[position].row, input=inputs[key].value), rows[position].revision)
         else:
             del rows[position]
     return rows

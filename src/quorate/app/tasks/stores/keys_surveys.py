@@ -8,7 +8,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING, Final, cast
 
 from quorate.api.core import Core
-from quorate.app.tasks.row import Lane, State
+from quorate.app.tasks.row import State, TaskLane
 from quorate.app.tasks.stores.interface import RECENT_SECONDS, Counts, Survey
 from quorate.app.tasks.stores.keys_layout import (
     DUE,
@@ -64,7 +64,7 @@ def survey_lanes(core: Core, tasks: Collection[str], start: tuple[int, str] | No
     return Survey(lanes[:limit], len(lanes) <= limit, turns, mark)
 
 
-def _order_of(lane: Lane) -> tuple[int, str, str]:
+def _order_of(lane: TaskLane) -> tuple[int, str, str]:
     return -lane.priority, lane.group, lane.task
 
 
@@ -130,7 +130,7 @@ def _read_index_of_consul(core: Core, with_ended: bool) -> Flow[list[tuple[bytes
 def _read_index_heads(core: Core, limit: int) -> Flow[list[tuple[bytes, list[bytes], bool]]]:
     """Return each folder of a task and kind, the rest of its first ``limit`` keys, and whether those are all."""
     index = start = layout_of(core.prefix).index
-    heads = []
+    heads: list[tuple[bytes, list[bytes], bool]] = []
 
     def folder_of(key: bytes) -> bytes:
         return key[: key.index(b"/", len(index)) + 1 + len(PLAIN)]

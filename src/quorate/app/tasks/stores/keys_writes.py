@@ -20,8 +20,8 @@ from quorate.app.tasks.stores.keys_layout import (
     INPUT_MARK,
     PLACE_MARK,
     TOKEN_BYTES,
-    Home,
     KeyLayout,
+    RowHome,
     layout_of,
     stamp_of,
 )
@@ -63,7 +63,7 @@ class RowWrite:
         "signals", "size", "token",
     )  # fmt: skip
 
-    def __init__(self, layout: KeyLayout, old: TaskRow | None, home: Home | None, new: TaskRow | None) -> None:
+    def __init__(self, layout: KeyLayout, old: TaskRow | None, home: RowHome | None, new: TaskRow | None) -> None:
         row = new or old
         assert row is not None
         id_key = layout.id_key((row.task, row.id))
@@ -127,9 +127,9 @@ class RowWrite:
         return compare(self.guarded_key, "version", "==", 0)
 
     @property
-    def new_home(self) -> Home | None:
+    def new_home(self) -> RowHome | None:
         """The row's new revision, or None if the write was refused."""
-        return Home(self.home_key, self.revision, self.token) if self.revision else None
+        return RowHome(self.home_key, self.revision, self.token) if self.revision else None
 
 
 def insert_rows(
@@ -164,7 +164,7 @@ def change_rows(core: Core, changes: Sequence[Change], timeout: float | None) ->
 
 def writes_for(layout: KeyLayout, changes: Sequence[Change]) -> list[RowWrite]:
     """Return the write for each change."""
-    return [RowWrite(layout, row, cast("Home", home), new) for (row, home), new in changes]
+    return [RowWrite(layout, row, cast("RowHome", home), new) for (row, home), new in changes]
 
 
 def operation_budget(service: Capabilities) -> tuple[int, int]:

@@ -20,8 +20,8 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from quorate.app.tasks.row import Lane, RowKey, State, TaskClaim, TaskRow, decode_row, encode_row
-from quorate.app.tasks.stores.interface import Stored
+from quorate.app.tasks.row import RowKey, State, TaskClaim, TaskLane, TaskRow, decode_row, encode_row
+from quorate.app.tasks.stores.interface import StoredRow
 from quorate.errors import having_done
 
 __all__ = [
@@ -82,12 +82,12 @@ def end_of_lane(prefix: bytes) -> bytes:
     return prefix[:-1] + b"\1"
 
 
-def decode_lane(task: str, prefix: bytes) -> Lane:
+def decode_lane(task: str, prefix: bytes) -> TaskLane:
     """
     >>> decode_lane("render", lane_prefix(-3, "acme"))
-    Lane(priority=-3, group='acme', task='render')
+    TaskLane(priority=-3, group='acme', task='render')
     """
-    return Lane(_SIGN - int.from_bytes(prefix[:8]), prefix[8:-1].decode(), task)
+    return TaskLane(_SIGN - int.from_bytes(prefix[:8]), prefix[8:-1].decode(), task)
 
 
 def values_of(row: TaskRow) -> Values:
@@ -111,12 +111,12 @@ def as_columns(rows: Sequence[Values]) -> list[tuple[Any, ...] | None]:
     return [None if column.count(None) == len(rows) else column for column in zip(*rows, strict=True)]
 
 
-def decode_stored(record: Any) -> Stored:
+def decode_stored(record: Any) -> StoredRow:
     """Convert a result that begins with the columns ``revision``, ``claim`` and ``data``."""
     row = decode_row(record[2])
     if record[1] is not None:
         row = replace(row, state="executing", claim=_decode_claim(record[1]))
-    return Stored(row, record[0])
+    return StoredRow(row, record[0])
 
 
 def in_statements(rows: Sequence[Values]) -> Iterator[list[int]]:

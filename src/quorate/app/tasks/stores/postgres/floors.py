@@ -24,7 +24,7 @@ from typing import Final, NamedTuple, final
 
 from quorate.app.tasks.stores.postgres.columns import end_of_lane
 
-__all__ = ["Floors", "Range", "Span"]
+__all__ = ["Floors", "PlaceRange", "Range"]
 
 STEPS_MIN: Final = 500
 """A scan of fewer steps costs less than its statement."""
@@ -37,7 +37,7 @@ type Range = tuple[str, bytes]
 """A task with the prefix of a lane or the start of a gap. Or no task, with the name of an index of times."""
 
 
-class Span(NamedTuple):
+class PlaceRange(NamedTuple):
     """Some places of a task that a survey reads."""
 
     task: str
@@ -95,7 +95,7 @@ class Floors:
         if begin is None:
             floor.expires = time.monotonic() + min(steps * SECONDS_PER_STEP, SECONDS_MAX)
 
-    def note_empty(self, span: Span, steps: int) -> None:
+    def note_empty(self, span: PlaceRange, steps: int) -> None:
         """Note that a survey has found no live entry in a span."""
         if steps >= STEPS_MIN and (range := (span.task, span.low)) not in self._floors:
             self.end_scan(range, None, span.high, steps)
@@ -131,7 +131,7 @@ class Floors:
         expiries = (floor.expires for range, floor in self._floors.items() if is_wanted(range))
         return min(expiries, default=math.inf) - time.monotonic()
 
-    def plan_survey(self, tasks: Collection[str], start: bytes) -> list[Span]:
+    def plan_survey(self, tasks: Collection[str], start: bytes) -> list[PlaceRange]:
         """Return the spans of each task from a place on, in order. Those below a valid floor are left out."""
         ranges: defaultdict[str, list[Range]] = defaultdict(list)
         for range in sorted(self._floors):
@@ -145,9 +145,9 @@ class Floors:
             low = start
             for range in ranges.get(task, ()):
                 if (position := self._floors[range].position) > start:
-                    spans.append(Span(task, low, range[1]))
+                    spans.append(PlaceRange(task, low, range[1]))
                     if self.begin_scan(range) is None:
-                        spans.append(Span(task, max(range[1], start), position, is_below_floor=range[1] >= start))
+                        spans.append(PlaceRange(task, max(range[1], start), position, is_below_floor=range[1] >= start))
                     low = position
-            spans.append(Span(task, low, _AFTER_ALL_PLACES))
+            spans.append(PlaceRange(task, low, _AFTER_ALL_PLACES))
         return [span for span in spans if span.low < span.high or span.is_below_floor]

@@ -19,7 +19,7 @@ from quorate._process.fork_delay import lazy_import
 from quorate.api.core import Core
 from quorate.app.stores.binding import CLUSTER, RECORD, decode_record
 from quorate.app.tasks.row import RowKey, TaskRow
-from quorate.app.tasks.stores.interface import Change, Stored
+from quorate.app.tasks.stores.interface import Change, StoredRow
 from quorate.app.tasks.stores.postgres.columns import values_of
 from quorate.client.flow import Flow
 from quorate.errors import AccessDenied, ConfigError, Moved, Unreachable
@@ -47,7 +47,7 @@ def insert_rows(core: Core, rows: Sequence[TaskRow], timeout: float | None) -> F
     return (yield from _use_table(core, lambda table: table.insert(values), timeout))
 
 
-def get_rows(core: Core, keys: Sequence[RowKey], timeout: float | None) -> Flow[list[Stored | None] | None]:
+def get_rows(core: Core, keys: Sequence[RowKey], timeout: float | None) -> Flow[list[StoredRow | None] | None]:
     """Return the row of each key."""
     return (yield from _use_table(core, lambda table: table.store.get(keys), timeout))
 

@@ -26,7 +26,7 @@ from quorate.app.tasks.stores.postgres.floors import Floors, Range
 from quorate.postgres.driver import asyncpg
 from quorate.postgres.pool import Pool, PooledConnection
 
-__all__ = ["WAKE_RANGE", "Listener", "Moment", "channel_of", "encode_news", "lane_news", "time_news"]
+__all__ = ["WAKE_RANGE", "Moment", "NewsListener", "channel_of", "encode_news", "lane_news", "time_news"]
 
 WAKE_RANGE: Final[Range] = ("", b"wake_at")
 PAYLOAD_BYTES_MAX: Final = 7999
@@ -87,7 +87,7 @@ def encode_news(positions: Positions, sender: int = 0) -> str | None:
 
 
 @final
-class Listener:
+class NewsListener:
     """The news of one channel, and those that this process has caused.
 
     It stops listening when it has not been in use for ``linger_seconds``.

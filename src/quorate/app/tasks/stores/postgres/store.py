@@ -22,17 +22,17 @@ from quorate.app.core.records.runs import Status
 from quorate.app.stores.postgres.catalog import Catalog, Registration
 from quorate.app.stores.postgres.continuity import Continuity, Procedure
 from quorate.app.stores.postgres.store import PostgresStore
-from quorate.app.tasks.row import Lane, RowKey, State, TaskClaim, TaskRow, decode_row
+from quorate.app.tasks.row import RowKey, State, TaskClaim, TaskLane, TaskRow, decode_row
 from quorate.app.tasks.stores.interface import (
     RECENT_SECONDS,
     Change,
     Claimed,
     Counts,
     Exchanged,
-    Fence,
+    InsertFence,
     Mark,
     News,
-    Stored,
+    StoredRow,
     Survey,
     TimeIndex,
     Want,
@@ -54,11 +54,11 @@ from quorate.app.tasks.stores.postgres.columns import (
     lane_prefix,
     values_of,
 )
-from quorate.app.tasks.stores.postgres.floors import Floors, Span
+from quorate.app.tasks.stores.postgres.floors import Floors, PlaceRange
 from quorate.app.tasks.stores.postgres.news import (
     WAKE_RANGE,
-    Listener,
     Moment,
+    NewsListener,
     channel_of,
     encode_news,
     lane_news,
@@ -100,8 +100,8 @@ class PostgresTaskStore:
         self._idle_writers: list[str] = []
         self._floors = Floors()
         self._channel = channel_of(registration.identity)
-        self._lanes = Listener(catalog.database.pool, f"{self._channel}_lanes", self._floors, LANES_LINGER_SECONDS)
-        self._times = Listener(catalog.database.pool, f"{self._channel}_times", self._floors, TIMES_LINGER_SECONDS)
+        self._lanes = NewsListener(catalog.database.pool, f"{self._channel}_lanes", self._floors, LANES_LINGER_SECONDS)
+        self._times = NewsListener(catalog.database.pool, f"{self._channel}_times", self._floors, TIMES_LINGER_SECONDS)
 
     async def close(self) -> None:
         """See :class:`TaskStore`."""
@@ -149,7 +149,7 @@ class PostgresTaskStore:
     # Writing
 
     async def insert(
-        self, rows: Sequence[TaskRow], *, may_use_reserve: bool = False, fence: Fence | None = None
+        self, rows: Sequence[TaskRow], *, may_use_reserve: bool = False, fence: InsertFence | None = None
     ) -> list[bool]:
         """See :class:`TaskStore`."""
 
@@ -163,9 +163,9 @@ class PostgresTaskStore:
 
         return await insert_once(list(map(values_of, rows)), insert)
 
-    async def read_fence(self, name: str, *, advance: bool = False) -> Fence:
+    async def read_fence(self, name: str, *, advance: bool = False) -> InsertFence:
         """See :class:`TaskStore`."""
-        return Fence(name, await self._write("fence_tasks", name, int(advance)))
+        return InsertFence(name, await self._write("fence_tasks", name, int(advance)))
 
     async def exchange(
         self, changes: Sequence[Change], wants: Sequence[Want] = (), claim: TaskClaim | None = None,
@@ -239,13 +239,13 @@ class PostgresTaskStore:
                 self._floors.end_scan((task, prefix), low if low[:-TAIL_BYTES] == prefix else None, head, steps)
             if prefix is not None:
                 prefixes.add((prefix, task))
-                spans[number - 1] = Span(task, end_of_lane(prefix), high)
+                spans[number - 1] = PlaceRange(task, end_of_lane(prefix), high)
             if turn is not None:
                 turns[task] = turn
         lanes = [decode_lane(task, prefix) for prefix, task in sorted(prefixes)[:limit]]
         return Survey(lanes, len(prefixes) <= limit, turns, mark)
 
-    async def peek(self, lanes: Sequence[Lane], count: int) -> list[list[float]]:
+    async def peek(self, lanes: Sequence[TaskLane], count: int) -> list[list[float]]:
         """See :class:`TaskStore`."""
         results: list[list[float]] = [[] for _ in lanes]
         if ranges := [(lane.task, lane_prefix(lane.priority, lane.group)) for lane in lanes]:
@@ -266,7 +266,7 @@ class PostgresTaskStore:
                     return News(survey.lanes if survey.is_complete else None, since)
         return News(list(itertools.starmap(decode_lane, lanes)), self._lanes.mark())
 
-    async def find_due(self, index: TimeIndex, until: float, limit: int) -> tuple[list[Stored], float | None, Mark]:
+    async def find_due(self, index: TimeIndex, until: float, limit: int) -> tuple[list[StoredRow], float | None, Mark]:
         """See :class:`TaskStore`."""
         mark, begin = self._times.mark(), self._floors.begin_scan(("", index.encode()))
         low = -math.inf if begin is None else decode_time(begin)
@@ -286,15 +286,15 @@ class PostgresTaskStore:
 
     # Reading
 
-    async def get(self, keys: Sequence[RowKey]) -> list[Stored | None]:
+    async def get(self, keys: Sequence[RowKey]) -> list[StoredRow | None]:
         """See :class:`TaskStore`."""
-        results: list[Stored | None] = [None] * len(keys)
+        results: list[StoredRow | None] = [None] * len(keys)
         if keys:
             for record in await self._select("get_tasks", [key[0] for key in keys], [key[1].encode() for key in keys]):
                 results[record["number"] - 1] = decode_stored(record)
         return results
 
-    async def find_executing(self, worker: str | None = None) -> list[Stored]:
+    async def find_executing(self, worker: str | None = None) -> list[StoredRow]:
         """See :class:`TaskStore`."""
         records = await self._select("executing_tasks", None if worker is None else worker.encode())
         return list(map(decode_stored, records))
@@ -302,7 +302,7 @@ class PostgresTaskStore:
     async def list_rows(
         self, task: str, status: Status | Literal["retrying"], *, after: tuple[float, str] | None, reverse: bool,
         limit: int,
-    ) -> list[Stored]:  # fmt: skip
+    ) -> list[StoredRow]:  # fmt: skip
         """See :class:`TaskStore`."""
         time, id = after or (math.inf if reverse else -math.inf, "")
         if status == "retrying":
@@ -330,7 +330,7 @@ class PostgresTaskStore:
                 oldest[task] = min(earliest, oldest.get(task, earliest))
         return {task: Counts(dict(+by_state), oldest.get(task), recents[task]) for task, by_state in counts.items()}
 
-    async def read_all(self) -> AsyncIterator[list[Stored]]:
+    async def read_all(self) -> AsyncIterator[list[StoredRow]]:
         """See :class:`TaskStore`."""
         await self._await_enqueues()
         task = id = ""
@@ -365,7 +365,7 @@ class _ClaimScan:
         for lane, begin, head, recent, count in scans:
             self._floors.end_scan(lane, begin, head or recent, count)
         claim, revision = self._claim, self._revision
-        rows = (Stored(replace(decode_row(one), state="executing", claim=claim), revision) for one in data or ())
+        rows = (StoredRow(replace(decode_row(one), state="executing", claim=claim), revision) for one in data or ())
         return [
             Claimed(sorted(itertools.islice(rows, size), key=lambda one: (one.row.due, one.row.number)), bool(has_more))
             for size, has_more in zip(sizes, have_more, strict=True)
