@@ -251,12 +251,12 @@ BUGS_WITH_STORIES = (
     _plant(
         "rescue-ignores-frozen-seconds",
         "A task runs twice as soon as its worker loses its session.",
-        Edit(UPKEEP, "if not self._is_awaited(stored.row)", "if True"),
+        Edit(UPKEEP, "if not self._is_awaited(stored.row, unseen)", "if True"),
     ),
     _plant(
         "dead-worker-keeps-claim",
         "A task whose worker has died counts as executing forever.",
-        Edit(UPKEEP, "if not self._is_awaited(stored.row)", "if False"),
+        Edit(UPKEEP, "if not self._is_awaited(stored.row, unseen)", "if False"),
     ),
     _plant(
         "lost-claim-is-never-given-back",
