@@ -5,6 +5,7 @@ import gc
 import types
 
 from simulator.laws.judge import Violation
+from simulator.laws.queues import has_room
 from simulator.laws.transactions import find_leftover_step_rows
 
 LAW = "nothing stays"
@@ -28,6 +29,7 @@ def find_in_store(judge):
         Violation(LAW, "no row stays", f"the key task-{folder.decode()}/{name.decode()} is left")
         for folder, name in judge.stage.task_keys.values
         if folder != b"notes"  # those belong to the app or to a task, and not to a run
+        if folder != b"lanes" or _has_executor(judge, name.partition(b"/")[0].decode())
     ]
     workers = list(judge.stage.presence.process_rows.values())
     return violations + [
@@ -35,6 +37,12 @@ def find_in_store(judge):
         for worker in workers
         if worker.is_dead or workers.count(worker) > 1
     ]
+
+
+def _has_executor(judge, task):
+    """Return whether a worker may claim a task. Only such a worker removes the marker of a lane that is empty."""
+    workers = judge.stage.live_workers()
+    return task not in judge.story.workflows or any(has_room(judge, worker, task, []) for worker in workers)
 
 
 def find_in_workers(judge):
