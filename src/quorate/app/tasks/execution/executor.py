@@ -79,12 +79,13 @@ class Executor:
         """Return the time for rows, which is that of the median of the workers' clocks."""
         return self.engine.now() + self.engine.environment.clock_offsets.median
 
-    def begin(self, stored: StoredRow, tickets: Sequence[Ticket]) -> None:
+    def begin(self, stored: StoredRow, tickets: Sequence[Ticket]) -> Execution:
         """Make an attempt at a row that has just been claimed."""
         if (former := self.attempts.get(stored.row.key)) is not None:
             former.note_read(stored)
         execution = self.attempts[stored.row.key] = Execution(self, stored, tickets)
         execution.begin()
+        return execution
 
     def give_back(self, stored: StoredRow) -> None:
         """Let a row wait again that this worker has claimed without learning of it."""

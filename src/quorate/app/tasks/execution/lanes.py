@@ -25,7 +25,7 @@ KNOWN_LANES_MAX: Final = 1024
 """If more lanes are reported than this, they are forgotten and surveyed."""
 FRESH_SECONDS_MIN: Final = 0.01
 FRESH_SECONDS_MAX: Final = 0.1
-FRESH_FACTOR: Final = 10
+FRESH_FACTOR: Final = 40
 """A survey stays valid for this many times its duration. A row that is stored meanwhile may be overtaken."""
 PAUSE_SECONDS_PER_WORKER: Final = 0.025
 PAUSE_SECONDS_MAX: Final = 1.0

@@ -14,7 +14,7 @@ from typing import Final, final
 from quorate.app.common.repeats import Repeats
 from quorate.app.common.transient import is_transient
 from quorate.app.model.retry import backoff
-from quorate.app.tasks.execution.executor import Executor
+from quorate.app.tasks.execution.executor import Execution, Executor
 from quorate.app.tasks.execution.producer import Order, Producer
 from quorate.app.tasks.row import TaskClaim
 from quorate.app.tasks.stores.interface import Claimed, TaskStore
@@ -25,6 +25,10 @@ __all__ = ["ExecutionLoop"]
 
 RETRY_SECONDS: Final = 0.05
 RETRY_SECONDS_MAX: Final = 1.0
+BATCH_WAIT_SECONDS_MIN: Final = 0.002
+BATCH_WAIT_SECONDS_MAX: Final = 0.01
+"""In a backlog, a worker gives the attempts of one claim the time of two requests to end. Quick ones then share the
+next commit, which costs more than they do."""
 CHECK_SECONDS: Final = 5.0
 """While a worker has attempts, it reads their rows this often, in case it has missed the hint of a cancel."""
 DOUBT_SECONDS: Final = 120.0
@@ -49,6 +53,8 @@ class ExecutionLoop:
         """When to compare the rows that have this worker's claim with its attempts."""
         self._doubted_at, self._checked_at = -math.inf, 0.0
         self._alarm: asyncio.TimerHandle | None = None
+        self._batch: list[Execution] = []
+        self._batch_alarm: asyncio.TimerHandle | None = None
         self._repeats = Repeats()
 
     async def run(self) -> None:
@@ -59,6 +65,8 @@ class ExecutionLoop:
                 await self._wake.wait()
                 self._wake.clear()
                 self.is_busy = True
+                if self._awaits_batch():
+                    continue
                 try:
                     await self._take_turn()
                     failures = 0
@@ -69,8 +77,25 @@ class ExecutionLoop:
                     self._wake.set()
                 self.is_busy = False
         finally:
+            self._end_batch()
             if self._alarm is not None:
                 self._alarm.cancel()
+
+    def _awaits_batch(self) -> bool:
+        """Return whether the next request should wait for attempts that have just begun, and may be about to end."""
+        if self._batch and not self._executor.running.keys().isdisjoint(self._batch):
+            return True
+        self._end_batch()
+        return False
+
+    def _end_batch(self) -> None:
+        if self._batch_alarm is not None:
+            self._batch_alarm.cancel()
+        self._batch, self._batch_alarm = [], None
+
+    def _stop_awaiting_batch(self) -> None:
+        self._end_batch()
+        self._wake.set()
 
     def _report(self, error: Exception) -> None:
         if not isinstance(error, QuorateError):
@@ -123,6 +148,7 @@ class ExecutionLoop:
         turns: dict[str, bytes] = {}
         for producer in {order.producer for order in orders}:
             turns |= producer.lanes.turns.take_changes()
+        began = time.monotonic()
         try:
             answer = await self._store.exchange(changes, [order.want for order in orders], claim, turns)
         except BaseException as error:
@@ -135,19 +161,23 @@ class ExecutionLoop:
                 await self._completer.store_singly(batch)
             raise
         self._completer.settle(batch, changes, answer.revisions)
-        for order, claimed in zip(orders, answer.claimed, strict=True):
-            self._begin(order, claimed)
+        executions = [one for pair in zip(orders, answer.claimed, strict=True) for one in self._begin(*pair)]
+        if len(executions) > 1 and any(claimed.has_more for claimed in answer.claimed):
+            seconds = min(max(2 * (time.monotonic() - began), BATCH_WAIT_SECONDS_MIN), BATCH_WAIT_SECONDS_MAX)
+            self._batch = executions
+            self._batch_alarm = self._engine.tasks.loop.call_later(seconds, self._stop_awaiting_batch)
         if orders:
             await asyncio.sleep(0)  # the attempts begin, and the quickest ones end in time for the next request
         if self._check_at == math.inf and self._executor.running:
             self._check_later(CHECK_SECONDS)
 
-    def _begin(self, order: Order, claimed: Claimed) -> None:
+    def _begin(self, order: Order, claimed: Claimed) -> list[Execution]:
         order.producer.note_answer(order.want, claimed)
-        for number, stored in enumerate(claimed.rows):
-            self._executor.begin(stored, order.tickets[number : number + 1])
+        begin, tickets = self._executor.begin, order.tickets
+        executions = [begin(stored, tickets[number : number + 1]) for number, stored in enumerate(claimed.rows)]
         for ticket in order.tickets[len(claimed.rows) :]:
             ticket.release()
+        return executions
 
     # What the store has, and this worker does not know
 
