@@ -156,7 +156,7 @@ class Site(contextlib.AsyncExitStack):
         return dict(workers)
 
     async def begin(self, group, programs, owners):
-        """Start a run of each program on each owner, and return their names when their attempts have begun."""
+        """Start a run of each program for each owner, and return their names when their attempts have begun."""
         names = []
         for program, owner in itertools.product(programs, owners):
             names.append(name := await eventually(functools.partial(self._find_name, group, program.__name__, owner)))
@@ -167,6 +167,8 @@ class Site(contextlib.AsyncExitStack):
 
     def _find_name(self, group, program, owner):
         names = (name for number in range(50) if (name := f"{group}-{program}-{number}") not in self.runs)
+        if self.table.declarations[program].kind == "task":  # any worker with room executes it
+            return next(names)
         return next((name for name in names if owner_of(self.table, program, name.encode()) == owner), None)
 
     async def begin_in_django(self, group):

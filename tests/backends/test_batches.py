@@ -91,7 +91,7 @@ async def test_batch_is_repeated_in_parts_only_if_it_has_not_happened(
 
 
 @in_event_loop
-async def test_concurrent_enqueues_share_one_commit(deployments, together):
+async def test_concurrent_enqueues_share_a_commit(deployments, together):
     app = q.App("shop")
 
     @app.task
@@ -101,4 +101,4 @@ async def test_concurrent_enqueues_share_one_commit(deployments, together):
         await work.at(timeout=PATIENCE).aenqueue(0)
         requests = [work.at(timeout=PATIENCE).aenqueue(number) for number in range(COUNT)]
         ids, sizes = await together(requests, writes=2)  # the first call writes at once, and the others together
-    assert ({type(id) for id in ids}, len(set(ids)), sizes) == ({str}, COUNT, [2])
+    assert ({type(id) for id in ids}, len(set(ids)), sizes) == ({str}, COUNT, [1, 1])

@@ -72,6 +72,6 @@ async def test_health_gives_the_command_that_moves_a_crowded_state(deployments, 
         monkeypatch.setenv("QUORATE_APP_STORE", database)
         async with app.run(client, ttl=30) as worker:
             await lab.resume()
-            await until(lambda: worker.client.count(prefix="incoming/"), 0)
+            await until(lambda: worker.client.count(prefix="task-ids/"), 0)
             await health_with(client)
             assert [await double.at(id).run.result(timeout=PATIENCE) for id in "1567"] == [2, 10, 12, 14]

@@ -1,18 +1,15 @@
-"""Tasks go on while their dispatcher or relay is frozen or dead. No session ends, because the leases are long."""
+"""Tasks go on while any one worker is frozen or dead. No session ends, because the leases are long."""
 
 import contextlib
 import signal
 
 import pytest
 
-from app.support.apps.patient_app import on_loop, work
+from app.support.apps.patient_app import on_loop
 from app.support.event_loop import in_event_loop
 from backends import hosting
 from backends.hosting import PATIENCE, eventually, open_site
 from backends.servers import CONSUL, ETCD
-from quorate.app.placement.clock_offsets import owner_of
-from quorate.app.tasks.dispatch.roster import Roster
-from quorate.app.tasks.intake.relay import RELAY
 
 LEASE = 30.0
 OTHER_SETUPS = ["postgres", "nodes+postgres", ETCD, "zookeeper-3.8", CONSUL]
@@ -26,39 +23,19 @@ async def three_workers(setup, folder, monkeypatch, *options):
         for name in ("w1", "w2", "w3"):
             await site.start_worker(name, "--processes=1", *options)
         site.release("all")
-        await eventually(lambda: len({claim.worker for claim in site.table.claims["on_loop"].values()}) > 1)
         await on_loop.at(await on_loop.aenqueue("all-first")).result(timeout=PATIENCE)
         yield site
 
 
-async def enqueue(prefix):
-    return [await on_loop.at(name := f"all-{prefix}{number}", timeout=PATIENCE).aenqueue(name) for number in range(16)]
-
-
-async def wait_for_tasks_of_others(site, names, victim):
-    others = {name for name in names if owner_of(site.table, "on_loop", name.encode()) != victim}
-    assert others
-    await eventually(lambda: site.events("ended").keys() >= others)
+async def fail(site, victim, signal_number):
+    """Signal an idle worker, and return the names of new tasks, half of them delayed, once they have ended."""
+    site.workers[victim].send_signal(signal_number)
+    names = [f"all-{victim}-{number}" for number in range(16)]
+    for number, name in enumerate(names):
+        await on_loop.at(name, after=0.05 * (number % 2), timeout=PATIENCE).aenqueue(name)
+    await eventually(lambda: site.events("ended").keys() >= set(names))
     assert victim in site.table.workers
-
-
-async def fail_dispatcher(site, signal_number):
-    await work.pause()
-    for name in (names := await enqueue("waiting")):
-        await on_loop.at(name, timeout=PATIENCE).status()
-    victim = await eventually(lambda: not site.table.stall_marks and Roster(site.table).dispatcher_of("work").name)
-    site.workers[victim].send_signal(signal_number)
-    await work.resume()
-    await wait_for_tasks_of_others(site, names, victim)
-    await eventually(lambda: victim in site.table.stall_marks)
-    return victim, names
-
-
-async def fail_relay(site, signal_number):
-    victim = site.table.claim(RELAY, 0).worker
-    site.workers[victim].send_signal(signal_number)
-    await wait_for_tasks_of_others(site, names := await enqueue("new"), victim)
-    return victim, names
+    return names
 
 
 @pytest.mark.parametrize(
@@ -70,21 +47,19 @@ async def fail_relay(site, signal_number):
     ],
 )
 @in_event_loop
-async def test_frozen_relay_or_dispatcher_delays_only_the_runs_that_it_owns(setup, options, tmp_path, monkeypatch):
+async def test_frozen_worker_delays_no_task_that_it_does_not_execute(setup, options, tmp_path, monkeypatch):
     async with three_workers(setup, tmp_path, monkeypatch, *options) as site:
-        for fail in (fail_dispatcher, fail_relay):
-            victim, names = await fail(site, signal.SIGSTOP)
+        for victim in ("w1", "w2", "w3"):  # the first does the upkeep, and the second stands in for it
+            names = await fail(site, victim, signal.SIGSTOP)
             site.workers[victim].send_signal(signal.SIGCONT)
             assert [await on_loop.at(name).result(timeout=PATIENCE) for name in names] == names
         assert not site.repeated()
 
 
 @slow
-@pytest.mark.parametrize("fail", [fail_dispatcher, fail_relay])
 @in_event_loop
-async def test_dead_relay_or_dispatcher_delays_only_the_runs_that_it_owns(fail, tmp_path, monkeypatch):
+async def test_dead_worker_delays_no_task_that_it_does_not_execute(tmp_path, monkeypatch):
     async with three_workers("postgres", tmp_path, monkeypatch) as site:
-        _, names = await fail(site, signal.SIGKILL)
+        names = await fail(site, "w1", signal.SIGKILL)
         assert [await on_loop.at(name).result(timeout=PATIENCE) for name in names] == names
         assert not site.repeated()
-        await eventually(lambda: not site.table.stall_marks)

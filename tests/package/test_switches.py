@@ -91,10 +91,7 @@ NUMBERS = {
     "stop_seconds": [lambda client, **option: q.App("shop").run(**option)],
     "frozen_seconds": [lambda client, **option: q.App("shop").run(**option)],
     "weight": [lambda client, **option: Member("a", **option), lambda client, weight: Ring({"a": weight})],
-    "slots": [
-        lambda client, **option: q.App("shop").sharded(**option),
-        lambda client, **option: q.App("shop").task(lambda: None, name="work", **option),
-    ],
+    "slots": [lambda client, **option: q.App("shop").sharded(**option)],
     "max_active": [lambda client, **option: q.App("shop").sharded(**option)],
     "behind": [lambda client, **option: q.App("shop").queue("mail", **option)],
     "pause": [lambda client, **option: q.Retry(**option)],

@@ -85,7 +85,7 @@ async def test_interrupted_move_is_repeated_or_abandoned(url, store, is_repeated
 
     words = "migrate shop", f"--store={store}", f"--to-url={new}"
     with monkeypatch.context() as patch:
-        patch.setattr(transfer, "restore_incoming", fail)
+        patch.setattr(transfer, "_move_queues", fail)
         await run(url, *words, code=1)
     await run(url, *(words if is_repeated else ("adopt shop", f"--store={store}", "--leave-enqueued")))
     async with shop.app.run(new if is_repeated else url, store=store):

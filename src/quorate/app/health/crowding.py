@@ -29,7 +29,7 @@ _CONTENTS: Final = {
     "reminders/": "reminders",
     "entries/": "steps, map items and other entries",
 }
-_LISTED_FOLDERS: Final = {"zookeeper": tuple(_CONTENTS), "consul": ("search/",)}
+_LISTED_FOLDERS: Final = {"zookeeper": tuple(_CONTENTS), "consul": ("search/", "task-index/")}
 """For each service, the folders of an app that a read has to list in full.
 
 In the other folders, Consul lists only the rows of one key or slot.

@@ -132,6 +132,10 @@ class TaskEngine:
             return f"no child process of {worker} can execute it: {obstacle}"
         return reason
 
+    def count_awaited(self) -> Mapping[tuple[str, str], int]:
+        """See :attr:`Upkeep.awaited`."""
+        return {} if self._upkeep is None else self._upkeep[0].awaited
+
     # Start and stop
 
     def start(

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import math
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, NamedTuple, final
 
@@ -118,6 +119,8 @@ class Upkeep:
         self._rescue = Chore(keeper, self._rescue_lost)
         self._stuck = Chore(keeper, self._retry_stuck)
         self.chores: Final = (self._times, self._rescue, self._stuck)
+        self.awaited = Counter[tuple[str, str]]()
+        """In the first worker: by process and task, how many rows the workers without a session are executing."""
         self._next_time = math.inf
         self._listener: asyncio.Task[None] | None = None
         self._rescue_timer: asyncio.TimerHandle | None = None
@@ -201,10 +204,12 @@ class Upkeep:
         if self._rescue_timer is not None:
             self._rescue_timer.cancel()
         if keeper.rank() > 1:
+            self.awaited = Counter()
             return math.inf
         rows = await self._store.find_executing()
         unseen = await self._find_unseen((row.claim.joined for row, _ in rows if row.claim), self._table.revision)
         absent, now = [stored for stored in rows if self._is_absent(stored.row.claim)], keeper.now()
+        self.awaited = Counter((row.claim.process, row.task) for row, _ in absent if row.claim and keeper.rank() == 0)
         changes = [
             Change(stored, transitions.lose(stored.row, now, keeper.retentions_of(stored.row.task)))
             for stored in absent

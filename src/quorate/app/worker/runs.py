@@ -16,6 +16,7 @@ from quorate.app.core.records.processes import process_id
 from quorate.app.core.records.slots import Offer
 from quorate.app.database.relay import Databases
 from quorate.app.health.monitor import HealthMonitor
+from quorate.app.health.status import AwaitedWorker
 from quorate.app.history.eraser import RunEraser
 from quorate.app.limits.client import LimitClients
 from quorate.app.model.outages import OutageSources
@@ -138,13 +139,20 @@ class WorkerRuns:
         if engine is None:
             return
         monitor.recent_failures = engine.recent_failures
-        monitor.find_awaited_workers = functools.partial(find_awaited_workers, engine.absences, engine.busy)
+        monitor.find_awaited_workers = functools.partial(self._find_awaited_workers, engine)
         monitor.find_deadlocks = functools.partial(find_deadlocks, engine)
         if version := setup.options.worker.version:
             self.deployment = DeploymentCheck(
                 monitor.host, engine.runtime, engine.resources, setup.client, table, version
             )
             monitor.forecasts = self.deployment.forecasts
+
+    def _find_awaited_workers(self, engine: Engine) -> dict[str, AwaitedWorker]:
+        awaited = find_awaited_workers(engine.absences, engine.busy)
+        for (process, task), count in () if self.tasks is None else self.tasks.count_awaited().items():
+            if process in awaited:
+                awaited[process].runs[task] = count
+        return awaited
 
     def list_offers(self) -> dict[str, Offer]:
         """Return what the other processes need to know about each workflow and task of this worker."""

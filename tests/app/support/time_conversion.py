@@ -1,5 +1,6 @@
-"""Times the conversion of stored tasks on new servers: `python -m app.door.time_conversion COUNT [postgres]` in tests/.
+"""Times the conversion of stored tasks on new servers.
 
+In tests/, run `python -m app.support.time_conversion COUNT [postgres]`.
 Half of the tasks wait, and half have completed. A tenth more were enqueued and have no run.
 """
 
