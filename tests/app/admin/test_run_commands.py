@@ -174,6 +174,15 @@ def test_filter_resumes_each_matching_run_once(shell, start, monkeypatch):
     ends_as(shell, "d", "completed")
 
 
+def test_cancel_with_a_filter_says_that_stuck_runs_stay_open(shell, start):
+    admin_workflow_app.broken.add("bug")
+    start("a", "bug")
+    start("b", "wait")
+    assert "stuck" not in shell.run("runs cancel trips Trip --status=running --yes").stderr
+    assert "1 stuck run will be canceled only once" in shell.run("runs cancel trips Trip --status=stuck --yes").stderr
+    assert shell.json("runs show trips Trip a")["status"]["status"] == "stuck"
+
+
 def test_filter_goes_on_after_a_refusal_and_lists_the_steps_that_are_repeated(shell, start):
     admin_workflow_app.broken.add("bug")
     start(ESCAPE, "bug")

@@ -331,6 +331,11 @@ def test_cancel_waits_for_earlier_rows_of_an_outbox(url, shell, tmp_path, monkey
         progress = contextlib.nullcontext(lambda text, *_: "incoming" in text and is_free.set())
         monkeypatch.setattr("quorate.cli.commands.app.run_repair.show_progress", lambda: progress)
         assert shell.json(cancel)["canceled"] == 3
+    with engine.begin() as connection:
+        database.send_sync(connection, job.at("d").start)
+    engine.dispose()
+    for command in "cancel", "show":  # without a worker, the row stays in the outbox, and its id is not wrong
+        assert "still in the database's outbox" in shell.run(f"runs {command} office job d", code=2).stderr
 
 
 def test_mistakes_in_filters_are_named(shell, office):

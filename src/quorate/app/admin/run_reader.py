@@ -274,10 +274,23 @@ class AppRuns:
         """Return a run. Raises NoSuchRun."""
         id = key.decode(errors="backslashreplace")
         if self.is_task(workflow):
-            return await self._found(await self.tasks.read(workflow, id))
-        if (run := _decode(workflow, key, (await self.store.load(self._address(workflow, key)))[1], b"")) is None:
+            row = await self.tasks.find(workflow, id)
+            run = None if row is None else await self._found(row)
+        else:
+            run = _decode(workflow, key, (await self.store.load(self._address(workflow, key)))[1], b"")
+        if run is None:
+            self.check_outboxes_are_fetched(workflow, id)
             raise NoSuchRun(f"{workflow} {id!r} does not exist: check the id")
         return run
+
+    def check_outboxes_are_fetched(self, workflow: str, id: str) -> None:
+        """Raise a NoSuchRun that explains a missing run, if its start may be in an outbox that no worker fetches."""
+        if self.relays and not self.admin.table.workers:
+            raise NoSuchRun(
+                f"{workflow} {id!r} has no run: the id is wrong, or its start is still in the database's outbox, "
+                "because no worker runs. Start a worker, and repeat this; pause a task's queue first if it must not "
+                "begin"
+            ) from None
 
     async def _found(self, row: TaskRow, position: bytes = b"") -> FoundRun:
         record = msgspec.structs.replace(view.record_of(row, await self._limit_of(row.task)), due=row.due)

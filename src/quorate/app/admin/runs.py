@@ -223,12 +223,13 @@ async def resume_runs(
 
 
 async def cancel_run(reader: AppRuns, name: str, id: str) -> WorkflowStatus:
-    """Cancel one run, and return its status. Raises NoSuchRun, but not for an earlier row of an outbox."""
+    """Cancel one run, and return its status. Raises NoSuchRun, for a row of an outbox only if no worker runs."""
     await check_may_change(reader.admin, "cancel", name)
     workflow, control = await reader.workflow_of(name, id), RunChanges(reader)
     try:
         await control.cancel(workflow, id)
     except NoSuchRun:
+        reader.check_outboxes_are_fetched(workflow, id)
         await wait_for_arrivals(reader, [workflow])
         await control.cancel(workflow, id)
     return await control.status(workflow, id)

@@ -88,6 +88,9 @@ def cancel(
 
     if selection := asyncio.run(survey()):
         print_selection(selection)
+        if stuck := sum(count for (_, state), count in selection.counts.items() if state == "stuck"):
+            advice = "`quorate app runs end` ends a run at once, without its compensations"
+            click.echo(f"{counted(stuck, 'stuck run')} will be canceled only once resumed; {advice}", err=True)
         if not yes:
             confirm("A canceled run cannot be resumed. Cancel them?")
     outcomes = change_selection(
