@@ -16,6 +16,7 @@ import pytest
 
 import quorate
 import quorate.aio
+from quorate.node._node import own_birth
 from quorate.raft import BUILD
 
 WORKER = """
@@ -23,7 +24,7 @@ import sys, quorate
 node = quorate.Node("a", data_dir=sys.argv[1], shared=True).start()
 node.wait_ready(100)
 client = node.client()
-lock = client.lock(sys.argv[2])
+lock = client.lock(sys.argv[2], lease=600)
 assert lock.acquire()
 print("ready", flush=True)
 for line in sys.stdin:  # each line is a key to write
@@ -79,6 +80,20 @@ def test_another_process_takes_over_and_keeps_its_locks(start: Callable[[str], W
     assert second.put("c") == "runs True"
     third = start("lock of the third")
     assert third.put("d") == "uses True"
+
+
+@pytest.mark.skipif(not own_birth(), reason="this system does not tell processes apart")
+def test_locks_of_the_killed_process_that_ran_the_node_are_free_at_once(
+    tmp_path: Path, start: Callable[[str], Worker]
+) -> None:
+    first, second = start("first"), start("second")
+    assert first.put("a") == "runs True"
+    first.kill()
+    assert second.put("b") == "runs True"
+    with quorate.Node("a", data_dir=tmp_path / "data", shared=True) as node, node.client() as client:
+        with client.lock("first", timeout=30):  # much less than its lease
+            assert second.put("c") == "runs True"
+        assert not client.lock("second").acquire(timeout=0)
 
 
 @pytest.mark.slow

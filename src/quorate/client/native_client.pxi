@@ -123,7 +123,10 @@ cdef class NativeClient:
         if secret is not None:
             loop.secret = tls_secret_retain(secret.native)
         birth = 0 if anonymous else own_birth()
-        self.session_mark = FULL_LEASE_MARK if anonymous else 0
+        # A node cannot watch its own process, in which a shared node has clients too. So sessions have the process's mark, as
+        # mark_of_process() computes it, and other nodes or the node's next process can end them.
+        process_mark = birth ^ os.getpid() if birth else 0
+        self.session_mark = FULL_LEASE_MARK if anonymous else process_mark
         hello = (bytes([CLIENT_VERSION]) + (cluster or bytes(16)) + nonce + os.getpid().to_bytes(4, "little")
                  + birth.to_bytes(8, "little") + bytes([len(encoded_label)]) + encoded_label)
         loop.hello.resize(len(hello))
