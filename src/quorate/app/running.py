@@ -269,6 +269,8 @@ class Running:
 
         # 4. New work and housekeeping, which a stopping worker gives up first.
         runs.start()
+        if self.mover is not None:
+            self.mover.follow_table()  # the table may have shown this worker before it knew its own name
         listener.start_background_work()
         start_checks(setup, components, self.monitor, self.membership)
         watch_history(setup, components, runs, self.monitor)

@@ -123,8 +123,8 @@ cdef class NativeClient:
         if secret is not None:
             loop.secret = tls_secret_retain(secret.native)
         birth = 0 if anonymous else own_birth()
-        # A node cannot watch its own process, in which a shared node has clients too. So sessions have the process's mark, as
-        # mark_of_process() computes it, and other nodes or the node's next process can end them.
+        # A node cannot watch its own process, in which a shared node has clients too. So sessions have the process's
+        # mark, as mark_of_process() computes it, and other nodes or the node's next process can end them.
         process_mark = birth ^ os.getpid() if birth else 0
         self.session_mark = FULL_LEASE_MARK if anonymous else process_mark
         hello = (bytes([CLIENT_VERSION]) + (cluster or bytes(16)) + nonce + os.getpid().to_bytes(4, "little")

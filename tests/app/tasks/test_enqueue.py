@@ -114,6 +114,7 @@ async def test_options_count_from_the_enqueue():
 
 
 @pytest.mark.portable
+@pytest.mark.own_store
 @pytest.mark.parametrize("timeout", [{}, {"timeout": PATIENCE}])  # the worker's editor, and the client
 @in_event_loop
 async def test_taken_id_starts_nothing_and_other_arguments_are_refused(timeout):

@@ -61,7 +61,7 @@ class StagingMover:
 
     def follow_table(self) -> None:
         """Note that the workers may have changed, or that the app has staged its first row."""
-        if self._seen_table != (seen := (self._table.worker_changes, self._table.has_incoming)):
+        if self._seen_table != (seen := (self._table.worker_changes, self._table.has_incoming, self._get_name())):
             self._seen_table, self._needs_check = seen, True
             self._wake.set()
 
