@@ -232,23 +232,29 @@ def test_threads_and_their_connections_are_bounded_and_end_when_idle(
     assert max(counts) == 6
 
 
-def test_components_take_turns_and_the_wait_is_no_part_of_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    # Without queues, as on a store without indexes, tasks wait for threads as the steps of workflows do.
-    monkeypatch.setattr("quorate.app.worker.runs.WorkerRuns._open_queues", lambda *_: None)
+def test_components_take_turns_and_the_wait_is_no_part_of_a_timeout() -> None:
     app, order, may_end = q.App("turns"), [], threading.Event()
 
-    @app.task
-    def many() -> None:
-        order.append("many")
-        may_end.wait(LONGEST_WAIT)
+    class Noting(q.Workflow[str, None]):
+        async def run(self, name: str) -> None:
+            await self.note(name)
 
-    @app.task
-    def one() -> None:
-        order.append("one")
+        @q.step
+        def note(self, name: str) -> None:
+            order.append(name)
+            may_end.wait(LONGEST_WAIT)
+
+    @app.workflow(slots=1)
+    class Many(Noting): ...
+
+    @app.workflow(slots=1)
+    class One(Noting): ...
 
     async def scenario() -> None:
         queues = app.running.runtime.threads._queues
-        runs = [await many.start() for _ in range(6)] + [await one.start()]
+        runs = [*(Many.at(str(number)) for number in range(6)), One.at("0")]
+        for run in runs:
+            await run.start("one" if run is runs[-1] else "many")
         await until(lambda: [len(places) for places in queues.values()] == [5, 1])
         await until(lambda: order)
         assert sum(attempts.total for attempts in app.running.engine.step_failures.values()) == 1, "only one is timed"

@@ -22,7 +22,7 @@ from quorate.app.tasks.erasure import Erasure, find_needed_rows
 from quorate.app.tasks.execution.completer import Completer
 from quorate.app.tasks.execution.executor import Executor, TaskCode
 from quorate.app.tasks.execution.lanes import ProducerParts
-from quorate.app.tasks.execution.loop import ExecutionLoop
+from quorate.app.tasks.execution.loop import ClaimingWorker, ExecutionLoop
 from quorate.app.tasks.execution.producer import Producer
 from quorate.app.tasks.execution.room import CHILDREN, THREADS, Room
 from quorate.app.tasks.hints import Hints
@@ -56,6 +56,8 @@ class TaskEngine:
         self.store: Final = store
         self.editor: Final = RowEditor(store)
         self.hints: Final = Hints(engine.tasks, engine.caller, engine.worker_name)
+        self.run_starts: Final = engine.run_starts
+        """How many runs of each task this worker has stored."""
         self.change_count = 0
         """How many rows this worker has written. A test waits until that stays the same."""
         self._engine, self._table, self._processes = engine, engine.table, processes
@@ -68,7 +70,8 @@ class TaskEngine:
             engine, self._codes, self._room, self._completer, store.value_max, self._note_returned_permit
         )
         self._producers = self._create_producers(limits)
-        self._loop = ExecutionLoop(store, self._producers, self.executor, wake)
+        membership = ClaimingWorker(engine.table, engine.worker_name, engine.process, engine.is_alive)
+        self._loop = ExecutionLoop(store, self._producers, self.executor, wake, membership)
         self._loop_task: asyncio.Task[None] | None = None
         self._upkeep: tuple[Upkeep, Erasure] | None = None
         self._is_stopping = False

@@ -118,8 +118,7 @@ class WorkerComponents:
         mail = ParentMail(editor, setup.caller, setup.client, setup.watcher.table, self.tasks)
         waiters = EndWaiters(editor, setup.watcher.table, environment.deadlines, setup.get_name)
         engine.hints.listeners.append(waiters.note_hint)
-        starts = engine.executor.engine.run_starts
-        parts = ServiceParts(editor, waiters, mail, engine.explain_wait, starts, engine.executor.now)
+        parts = ServiceParts(editor, waiters, mail, engine.explain_wait, engine.run_starts, engine.executor.now)
         service = TaskService(self.host, parts)
         setup.stack.push_async_callback(service.close)
         self.host.serve_task, setup.runtime.waits.lending_place = service.receive, engine.executor.lending_place

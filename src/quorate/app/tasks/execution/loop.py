@@ -8,12 +8,13 @@ import logging
 import math
 import operator
 import time
-from collections.abc import Mapping, Sequence
-from typing import Final, final
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, NamedTuple, final
 
 from quorate.app.common.repeats import Repeats
 from quorate.app.common.transient import is_transient
 from quorate.app.model.retry import backoff
+from quorate.app.placement.table import Table, Worker
 from quorate.app.tasks.execution.executor import Execution, Executor
 from quorate.app.tasks.execution.producer import Order, Producer
 from quorate.app.tasks.row import TaskClaim
@@ -21,7 +22,7 @@ from quorate.app.tasks.stores.interface import Claimed, TaskStore
 from quorate.app.transport.waiting import gather_all
 from quorate.errors import LimitExceeded, NoRoom, NotHappened, QuorateError
 
-__all__ = ["ExecutionLoop"]
+__all__ = ["ClaimingWorker", "ExecutionLoop"]
 
 RETRY_SECONDS: Final = 0.05
 RETRY_SECONDS_MAX: Final = 1.0
@@ -38,16 +39,30 @@ _log = logging.getLogger("quorate.app")
 _claimed_at: Final = operator.attrgetter("claimed_at")
 
 
+class ClaimingWorker(NamedTuple):
+    """The worker that a loop claims rows for. ``process`` is as in :class:`TaskClaim`."""
+
+    table: Table
+    get_name: Callable[[], str]
+    process: str
+    is_alive: Callable[[], bool]
+
+    def find_row(self) -> Worker | None:
+        """Return the worker's row in the app's table, if it has one now."""
+        return self.table.workers.get(self.get_name())
+
+
 @final
 class ExecutionLoop:
     """Drives the producers, the executor and the completer of one worker. Setting ``wake`` starts the next turn."""
 
     def __init__(
-        self, store: TaskStore, producers: Mapping[str, Producer], executor: Executor, wake: asyncio.Event
-    ) -> None:
+        self, store: TaskStore, producers: Mapping[str, Producer], executor: Executor, wake: asyncio.Event,
+        worker: ClaimingWorker,
+    ) -> None:  # fmt: skip
         self.is_busy = False
         self._store, self._producers, self._wake = store, producers, wake
-        self._executor, self._completer, self._engine = executor, executor.completer, executor.engine
+        self._executor, self._completer, self._worker = executor, executor.completer, worker
         self._numbers = itertools.count(1)
         self._check_at = math.inf
         """When to compare the rows that have this worker's claim with its attempts."""
@@ -132,16 +147,15 @@ class ExecutionLoop:
 
     def _may_claim(self) -> bool:
         """Return whether the worker's session is alive. If not, look again soon."""
-        if self._engine.is_alive() or not self._executor.room.allowed:
+        if self._worker.is_alive() or not self._executor.room.allowed:
             return True
         self._wake_after(RETRY_SECONDS)
         return False
 
     def _new_claim(self) -> TaskClaim | None:
-        engine = self._engine
-        if (worker := engine.table.workers.get(engine.worker_name())) is None:
+        if (worker := self._worker.find_row()) is None:
             return None
-        return TaskClaim(worker.name, worker.joined, engine.process, next(self._numbers), self._executor.now())
+        return TaskClaim(worker.name, worker.joined, self._worker.process, next(self._numbers), self._executor.now())
 
     async def _exchange(self, orders: Sequence[Order], claim: TaskClaim | None) -> None:
         batch, changes = self._completer.take()
@@ -165,7 +179,7 @@ class ExecutionLoop:
         if len(executions) > 1 and any(claimed.has_more for claimed in answer.claimed):
             seconds = min(max(2 * (time.monotonic() - began), BATCH_WAIT_SECONDS_MIN), BATCH_WAIT_SECONDS_MAX)
             self._batch = executions
-            self._batch_alarm = self._engine.tasks.loop.call_later(seconds, self._stop_awaiting_batch)
+            self._batch_alarm = asyncio.get_running_loop().call_later(seconds, self._stop_awaiting_batch)
         if orders:
             await asyncio.sleep(0)  # the attempts begin, and the quickest ones end in time for the next request
         if self._check_at == math.inf and self._executor.running:
@@ -199,15 +213,14 @@ class ExecutionLoop:
             self._check_later(CHECK_SECONDS if self._executor.running else math.inf)
 
     async def _compare_all_claims(self) -> None:
-        executor, engine = self._executor, self._engine
-        worker = engine.table.workers.get(engine.worker_name())
-        rows = {stored.row.key: stored for stored in await self._store.find_executing(engine.worker_name())}
+        executor, process, worker = self._executor, self._worker.process, self._worker.find_row()
+        rows = {stored.row.key: stored for stored in await self._store.find_executing(self._worker.get_name())}
         for key, execution in list(executor.attempts.items()):
             execution.note_read(rows.get(key))
         for key, stored in rows.items():
             claim = stored.row.claim
             assert claim is not None, "it is executing"
-            is_own = claim.process == engine.process if engine.process else worker and claim.joined == worker.joined
+            is_own = claim.process == process if process else worker and claim.joined == worker.joined
             if is_own and key not in executor.attempts and stored.row.task in executor.codes:
                 executor.give_back(stored)
 
@@ -218,4 +231,4 @@ class ExecutionLoop:
         self._alarm = None if seconds == math.inf else self._wake_after(seconds + RETRY_SECONDS)
 
     def _wake_after(self, seconds: float) -> asyncio.TimerHandle:
-        return self._engine.tasks.loop.call_later(seconds, self._wake.set)
+        return asyncio.get_running_loop().call_later(seconds, self._wake.set)
