@@ -97,6 +97,34 @@ async def test_stuck_run_is_tried_again_when_the_newest_worker_leaves():
 
 
 @in_event_loop
+async def test_stuck_run_is_tried_again_although_a_caller_has_changed_its_row_meanwhile(monkeypatch):
+    app = q.App("shop")
+
+    @app.task
+    async def work() -> int:
+        return object()
+
+    async with run_app(app, workers=1) as rig:
+        old, new = rig.workers[0], await rig.start_worker()
+        old.tasks.stop()
+        run = await work.start()
+        await until(lambda: status_of(run), "stuck")
+        editor, callers = old.tasks.editor, ["caller"]
+        list_rows = type(editor.store).list_rows
+
+        async def list_and_enlist(store, *arguments, **options):
+            rows = await list_rows(store, *arguments, **options)
+            if rows and callers and len(old.watcher.table.workers) == 1:
+                await editor.update(("work", run.id), lambda row: replace(row, waiters=(callers.pop(),)))
+            return rows
+
+        monkeypatch.setattr(type(editor.store), "list_rows", list_and_enlist)
+        await rig.kill(new)
+        await until(lambda: state_of(old, run), "waiting")
+        assert not callers
+
+
+@in_event_loop
 async def test_claim_from_another_cluster_is_lost():
     app = q.App("shop")
 

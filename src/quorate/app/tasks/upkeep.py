@@ -250,11 +250,11 @@ class Upkeep:
         keeper, after = self._keeper, None
         while rows := await self._store.list_rows(task, "stuck", after=after, reverse=False, limit=BATCH_ROWS):
             present = workers | await self._find_unseen((row.stuck_in for row, _ in rows), revision)
-            after, now = (rows[-1].row.enqueued, rows[-1].row.id), keeper.now()
+            now = keeper.now()
             changes = [
                 Change(stored, transitions.retry_stuck(stored.row, now, keeper.retentions_of(task)))
                 for stored in rows
                 if stored.row.stuck_in not in present
             ]
-            if changes:
-                await self._editor.apply(changes)
+            if not changes or all(await self._editor.apply(changes)):  # otherwise the page is read again
+                after = (rows[-1].row.enqueued, rows[-1].row.id)
