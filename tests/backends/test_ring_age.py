@@ -23,11 +23,18 @@ def await_confirmation(live):
     until(lambda: live.age < time.monotonic() - began, 20)
 
 
+def await_watch(backend):
+    """Wait until the service feeds a watch. A write before that may make the ring read its members once more."""
+    mirrors = backend._watches._mirrors
+    until(lambda: [mirror for mirror, _ in list(mirrors.values()) if mirror.is_awaited and mirror.revision])
+
+
 def test_quiet_ring_is_confirmed_without_writes_or_reads_of_its_members(url, monkeypatch):
     with quorate.connect(url, timeout=PATIENCE) as client, quorate.connect(url, timeout=PATIENCE) as other:
         other.put("other", b"")
         with client.ring("caches") as live:
             backend, calls = client._core.backend, []
+            await_watch(backend)
             for name in ("write", "write_many", "range"):
                 monkeypatch.setattr(backend, name, lambda *arguments, name=name: calls.append(name))
 
@@ -58,7 +65,7 @@ def test_ring_is_not_confirmed_while_it_lacks_a_change(url, monkeypatch, change)
     ):
         await_confirmation(live)
         backend, barriers = client._core.backend, []
-        until(lambda: [mirror for mirror, _ in list(backend._watches._mirrors.values()) if mirror.is_awaited])
+        await_watch(backend)
         for name in ("changed", "reset"):
             monkeypatch.setattr(Mirror, name, lambda *arguments: None)
         joined = other.group("caches").join("b") if change == "join" else member.leave()
