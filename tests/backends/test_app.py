@@ -11,7 +11,7 @@ import quorate.app as q
 from app.support.fault_rig import until
 from app.tasks.test_queues import Shop
 from backends.servers import CONSUL, ETCD, PATIENCE, Cluster, Unavailable
-from quorate.app.state.key import KeyState
+from quorate.app.tasks.execution.completer import Completer
 
 app = q.App("defaults")
 
@@ -63,30 +63,38 @@ def test_outage_repeats_no_task_even_if_its_commit_has_failed(service, monkeypat
     except Unavailable as reason:
         pytest.skip(str(reason))
     shop, [server] = q.App("shop"), cluster.members
-    attempts, failed_commits, fail = collections.defaultdict(list), collections.Counter(), KeyState._fail
+    attempts, failed_commits = collections.defaultdict(list), collections.Counter()
+    take, settle, has_paused = Completer.take, Completer.settle, asyncio.Event()
 
-    def count_and_fail(key, batch, cause):
-        failed_commits[key.address.key.decode()] += 1
-        fail(key, batch, cause)
+    def take_and_pause(completer):
+        batch, changes = take(completer)
+        if changes and len(attempts) >= 20 and not has_paused.is_set():
+            server.pause()
+            has_paused.set()
+        return batch, changes
+
+    def count_and_settle(completer, batch, changes, revisions):
+        outcomes = zip(changes, revisions, strict=True)
+        failed_commits.update(change.old.row.id for change, revision in outcomes if revision is None)
+        settle(completer, batch, changes, revisions)
 
     @shop.task(queue=shop.queue("jobs", concurrency=8))
     async def work(number: int) -> int:
         attempts[number].append(q.run_id())
-        if sum(map(len, attempts.values())) == 20:
-            server.pause()
         return len(attempts[number])
 
     async def main():
         async with shop.connect(cluster.url):
             await work.at(timeout=PATIENCE).aenqueue_many((number,) for number in range(60))
         async with shop.run(cluster.url, ttl=60):
-            await until(lambda: sum(map(len, attempts.values())) >= 20)
+            await has_paused.wait()
             await until(lambda: any(failed_commits[ids[0]] for ids in attempts.values()))
             server.resume()
             await until(lambda: len(attempts), 60)
             return {number: await work.at(ids[0]).run.result(timeout=PATIENCE) for number, ids in attempts.items()}
 
-    monkeypatch.setattr(KeyState, "_fail", count_and_fail)
+    monkeypatch.setattr(Completer, "take", take_and_pause)
+    monkeypatch.setattr(Completer, "settle", count_and_settle)
     with cluster:
         results = asyncio.run(main())
     assert results == {number: len(ids) for number, ids in attempts.items()} == dict.fromkeys(range(60), 1)
