@@ -177,7 +177,7 @@ def test_workers_of_a_process_keep_their_slots_if_many_threads_begin_to_compute_
     async def scenario() -> None:
         async with quorate.aio.local() as client, idle.run(client):
             sessions = [one.running.membership._session for one in (app, idle)]
-            await asyncio.gather(*(compute.execute() for _ in range(64)))
+            await asyncio.gather(*(compute.at(timeout=LONGEST_WAIT).execute() for _ in range(64)))
             assert [one.running.membership._session for one in (app, idle)] == sessions
 
     play(app, scenario, remote=False, threads=64)
