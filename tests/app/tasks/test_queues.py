@@ -523,6 +523,36 @@ async def test_urgent_tasks_with_a_limit_pass_their_place_on(monkeypatch):
 
 
 @in_event_loop
+async def test_urgent_task_that_the_limit_has_counted_gets_the_next_permit(monkeypatch):
+    shop, is_asking, may_ask = Shop(concurrency=8, limit={"concurrency": 1}), asyncio.Event(), asyncio.Event()
+    ask = permits.LimitedTask.ask
+
+    async def ask_late(task, places, room):
+        if (0, "late") in places:
+            is_asking.set()
+            await may_ask.wait()
+        await ask(task, places, room)
+
+    async def count_lanes():
+        return len((await shop.limit.status()).lanes)
+
+    monkeypatch.setattr(permits.LimitedTask, "ask", ask_late)
+    async with run_app(shop.app):
+        await shop.start("long")
+        await until(lambda: len(shop.begun), 1)
+        await shop.start("first")
+        await until(count_lanes, 1)
+        await shop.start("other", group="late")
+        await is_asking.wait()
+        await shop.start("urgent", priority=5)
+        asyncio.get_running_loop().call_later(0.1, may_ask.set)
+        await shop.limit.status()
+        shop.release.set()
+        await until(lambda: len(shop.begun), 4)
+        assert shop.begun[:2] == ["long", "urgent"]
+
+
+@in_event_loop
 async def test_full_group_with_many_priorities_hides_no_other_group():
     shop = Shop(concurrency=8, limit={"concurrency": 4, "per_group": 1})
     async with run_app(shop.app, workers=1) as rig:

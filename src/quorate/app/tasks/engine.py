@@ -264,6 +264,10 @@ class TaskEngine:
 
     # For tests
 
+    async def wait_for_asks(self) -> None:
+        """See :meth:`ExecutionLoop.wait_for_asks`."""
+        await self._loop.wait_for_asks()
+
     def catch_up(self) -> None:
         """Read the store again, without waiting for its news."""
         for producer in self._producers.values():

@@ -70,7 +70,15 @@ async def open_request_handler(
             None if databases is None else databases.measure_outbox,
         )  # fmt: skip
         setup.stack.callback(counts.close)
-        monitor.read_queues, limits.count_waiting_tasks = counts.read_loads, counts.count_at_limit
+        monitor.read_queues = counts.read_loads
+        count_at_limit, wait_for_asks = counts.count_at_limit, runs.tasks.wait_for_asks
+
+        async def count_waiting_tasks(limit: str) -> dict[str, int]:
+            if waiting := await count_at_limit(limit):
+                await wait_for_asks()  # a task that the limit reports as waiting has its place in the order
+            return waiting
+
+        limits.count_waiting_tasks = count_waiting_tasks
     desk = _open_desk(setup, components, monitor, editor, now)
     host, dispatcher = components.host, components.dispatcher
     clocks = ClockComparison(host.environment, setup.caller, setup.watcher, setup.get_name)

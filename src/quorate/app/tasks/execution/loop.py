@@ -17,6 +17,7 @@ from quorate.app.model.retry import backoff
 from quorate.app.placement.table import Table, Worker
 from quorate.app.tasks.execution.executor import Execution, Executor
 from quorate.app.tasks.execution.producer import Order, Producer
+from quorate.app.tasks.execution.room import RoomPlan
 from quorate.app.tasks.row import TaskClaim
 from quorate.app.tasks.stores.interface import Claimed, TaskStore
 from quorate.app.transport.waiting import gather_all
@@ -71,6 +72,9 @@ class ExecutionLoop:
         self._batch: list[Execution] = []
         self._batch_alarm: asyncio.TimerHandle | None = None
         self._repeats = Repeats()
+        self._is_reading = False
+        self._next_asks: asyncio.Future[None] | None = None
+        """Done when the next turn has asked for its permits."""
 
     async def run(self) -> None:
         """Serve until the asyncio task is canceled."""
@@ -95,6 +99,14 @@ class ExecutionLoop:
             self._end_batch()
             if self._alarm is not None:
                 self._alarm.cancel()
+
+    async def wait_for_asks(self) -> None:
+        """Wait until this worker has asked for the permits of the rows that it has stored, or for a second."""
+        limited = (task for producer in self._producers.values() for task in producer.limited.values())
+        if self._is_reading or any(task.has_new_rows for task in limited):
+            self._next_asks = self._next_asks or asyncio.Future()
+            self._wake.set()
+            await asyncio.wait([self._next_asks], timeout=1.0)
 
     def _awaits_batch(self) -> bool:
         """Return whether the next request should wait for attempts that have just begun, and may be about to end."""
@@ -125,14 +137,13 @@ class ExecutionLoop:
             await self._completer.read_doubted()
         producers = sorted(self._producers.values(), key=_claimed_at) if self._may_claim() else []
         room = self._executor.room
-        plan = room.plan()
-        if stale := [part for producer in producers for part in producer.find_stale(plan)]:
-            await gather_all([lanes.survey(tasks) for lanes, tasks in stale])
-        limited = [task for producer in producers for task in producer.limited.values()]
-        for producer in producers:
-            producer.note_request()
-        if asks := [task.ask(places, plan) for task in limited if (places := task.find_unasked(plan))]:
-            await gather_all(asks)
+        asked, self._next_asks, self._is_reading = self._next_asks, None, True
+        try:
+            plan = await self._read_lanes(producers)
+        finally:
+            self._is_reading = False
+            if asked is not None:
+                asked.set_result(None)
         claim = self._new_claim()
         orders = [order for producer in producers for order in producer.plan(plan)] if claim else []
         if orders or not self._completer.is_idle:
@@ -144,6 +155,20 @@ class ExecutionLoop:
                 producer.listen(plan)
             if any(producer.find_stale(plan) for producer in producers):
                 self._wake.set()
+
+    async def _read_lanes(self, producers: Sequence[Producer]) -> RoomPlan:
+        """Survey the lanes that may have changed, and ask for their permits. Return the room for the next request."""
+        plan = self._executor.room.plan()
+        limited = [task for producer in producers for task in producer.limited.values()]
+        for task in limited:
+            task.accept_new_rows()
+        if stale := [part for producer in producers for part in producer.find_stale(plan)]:
+            await gather_all([lanes.survey(tasks) for lanes, tasks in stale])
+        for producer in producers:
+            producer.note_request()
+        if asks := [task.ask(places, plan) for task in limited if (places := task.find_unasked(plan))]:
+            await gather_all(asks)
+        return plan
 
     def _may_claim(self) -> bool:
         """Return whether the worker's session is alive. If not, look again soon."""

@@ -39,6 +39,8 @@ class LimitedTask:
     def __init__(self, surroundings: ProducerParts, task: str, client: PermitClient) -> None:
         self.lanes: Final = Lanes(surroundings)
         self.tasks: Final = frozenset((task,))
+        self.has_new_rows = False
+        """Whether this worker has stored a waiting row since it last began to read the lanes."""
         self._task, self._client = task, client
         self._store, self._loop = surroundings.store, surroundings.tasks.loop
         self._wake: Callable[[], None] = surroundings.wake
@@ -58,6 +60,12 @@ class LimitedTask:
             self._is_allowed = is_allowed
             self.lanes.forget()
             self._release_all()
+
+    def accept_new_rows(self) -> None:
+        """Let the next plan begin with a survey if there are new rows."""
+        if self.has_new_rows:
+            self.has_new_rows = False
+            self.lanes.forget()
 
     def needs_lanes(self, room: RoomPlan) -> bool:
         """Return whether this worker would ask for the permit of a further lane."""

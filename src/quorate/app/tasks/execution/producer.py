@@ -58,7 +58,7 @@ class Producer:
         if lane.task in self._allowed:
             self.lanes.add(lane)
         elif lane.task in self.limited:
-            self.limited[lane.task].lanes.forget()
+            self.limited[lane.task].has_new_rows = True
 
     def forget(self) -> None:
         """Let the next plan begin with a survey."""
