@@ -165,6 +165,10 @@ class TaskEngine:
         self._is_stopping = True
         self._choose_tasks()
 
+    async def wait_for_asks(self) -> None:
+        """See :meth:`ExecutionLoop.wait_for_asks`."""
+        await self._loop.wait_for_asks()
+
     async def give_back_unfinished(self) -> None:
         """Interrupt the attempts that are still running, and let their rows wait again."""
         self.executor.stop_all()
@@ -263,10 +267,6 @@ class TaskEngine:
         return min((min((offer.retentions or UNKNOWN_RETENTIONS)[:2]) for offer in offers), default=math.inf)
 
     # For tests
-
-    async def wait_for_asks(self) -> None:
-        """See :meth:`ExecutionLoop.wait_for_asks`."""
-        await self._loop.wait_for_asks()
 
     def catch_up(self) -> None:
         """Read the store again, without waiting for its news."""
