@@ -1,5 +1,5 @@
 # One image for nodes, the console, and workers of examples/auction. Build it in the root of the checkout:
-#   docker build -f examples/deploy/Dockerfile -t example.org/quorate:0.10.0 .
+#   docker build -f examples/deploy/Dockerfile -t example.org/quorate:0.11.0 .
 FROM python:3.15 AS build
 COPY . /source
 RUN pip wheel --no-deps --wheel-dir /wheels /source

@@ -98,7 +98,7 @@ spec:
                     app.kubernetes.io/instance: "auction"
       containers:
         - name: quorate
-          image: "example.org/quorate:0.10.0"
+          image: "example.org/quorate:0.11.0"
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
