@@ -36,6 +36,18 @@ TIMED = {
         ["etcd", "ZooKeeper", "Consul", "Redis"],
         omitted=["p99"],  # see `tails`
     ),
+    "everyday": Page(
+        ["everyday --main --faces threads --callers 1 --turn 0.2 --rounds 9"],
+        2,
+        ["Redis"],
+        omitted=["wake-ups of threads"],
+    ),
+    "inside": Page(
+        ["inside --main --only calls traffic invalidation --rounds 3"],
+        3.5,
+        ["Redis"],
+        omitted=["in the warm-up"],  # it happens only once
+    ),
     "failover": Page(
         [
             "elections --peers quorate etcd-150ms zookeeper-150ms pysyncobj-150ms quorate-1s etcd consul --rounds 3",
@@ -63,12 +75,10 @@ TIMED = {
         ],
         5,
     ),
-    "drain": Page(
-        [
-            "tasks --only peers --workloads nodes-backlog postgres-backlog --kinds plain --trial"
-            " --dramatiq --pgqueuer --backlog 5000 --rounds 3"
-        ],
-        2,
+    "task-cost": Page(
+        ["tasks --only cost --kinds plain --dramatiq --pgqueuer --rounds 3"],
+        5,
+        ["Dramatiq", "PgQueuer"],
     ),
     "components": Page(["app --only-calls --rounds 5"], 0.5, ["encrypted", "xoscar", "grpc.aio"]),
     "replicated": Page(["replicated --commands 0 --rounds 3"], 1, ["PySyncObj"]),
@@ -81,5 +91,9 @@ COUNTED = {
     "footprint": Page(["footprint"], 5, ["etcd", "Redis"], omitted=["speed"]),
     "footprint-large": Page(["footprint --scale 10 --peers"], 5, omitted=["speed"]),
     "sizing": Page(["sizing --copies 100000 --tasks 400"], 1),
+    "task-scale": Page(
+        ["task-scale --workers 2 8 64 --waiting 1000 100000 --groups 1 10000 --seconds 3 --rounds 1"],
+        5,
+    ),
 }
 """Bytes and processor times. They vary little, so one round is enough."""
