@@ -297,8 +297,8 @@ class App:
         * ``cls``: the class.
         * ``retention``: how long after its end a run is erased.
         * ``failed_retention``: the same for a failed run; by default ``retention``.
-        * ``min_retention``: while the nodes are above 80% of a limit, completed and canceled runs that have ended this
-          long ago are erased early, oldest first. By default, none is.
+        * ``min_retention``: while the nodes are nearly full, completed and canceled runs that have ended this long ago
+          are erased early, oldest first. By default, no run of a workflow is.
         * ``limit``: a run is queued until it has a permit of this limit, and holds the permit until it ends.
         * ``name``, ``slots``, ``where``: as in :meth:`sharded`.
 
@@ -339,7 +339,8 @@ class App:
         * ``function``: the function. It runs at least once; a plain ``def`` runs in a thread.
         * ``name``: the name under which its runs are stored; by default that of the function.
         * ``queue``: the result of :meth:`queue`, which may set defaults for the other options; by default ``default``.
-        * ``retention``, ``failed_retention``, ``min_retention``, ``where``: as in :meth:`workflow`.
+        * ``retention``, ``failed_retention``, ``min_retention``, ``where``: as in :meth:`workflow`. But without
+          ``min_retention``, a task with a random id may be erased early from 10 seconds after its end.
         * ``process``: run each attempt in a child process, which a timeout or a cancel ends. The function then cannot
           call components.
         * ``grace``: how long that child may clean up after :class:`Interrupted`, until it is killed; by default 3 s.

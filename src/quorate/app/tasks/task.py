@@ -459,7 +459,8 @@ class TaskHandle[**P, R]:
     def enqueue(self, /, *arguments: P.args, **named: P.kwargs) -> str:
         """Store the run with ``arguments`` and ``named``, and return its id. Raises as :meth:`Task.enqueue` does.
 
-        If the id has a run already, nothing more is started. If its arguments differ, the row is set aside.
+        If the id has a run already, nothing more is started. If that run has other arguments, this raises
+        InvalidArgument. With a separate database for the app's state, the new task becomes a failed run instead.
         """
         id, self._is_enqueued = self._begin_enqueuing().store_one(arguments, named), True
         return id

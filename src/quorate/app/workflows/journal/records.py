@@ -287,8 +287,8 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
     ``stage`` says where a queued or running task is: "delayed", "waiting", "executing" or "retrying". It is None for
     any other run.
 
-    ``started`` is when a worker stored the run. ``enqueued`` is when ``enqueue`` or an outbox stored its start, and
-    equals ``started`` for any other run.
+    ``started`` is when a worker stored the run. ``enqueued`` is when an outbox stored the start of a workflow, and
+    equals ``started`` for any other workflow. For a task, both are the time at which it was enqueued.
     """
 
     workflow: str
