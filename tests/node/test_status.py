@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from node.clusters import Cluster, until
 from quorate.store import commands
+from quorate.store.views import Limit
 
 
 def test_status_of_a_leader_shows_the_lag_of_each_follower(tmp_path: Path) -> None:
@@ -58,3 +60,23 @@ def test_status_without_a_disk_counts_no_syncs() -> None:
         node.execute(commands.put("key", b"value"), timeout=20.0)
         disk = node.status()["disk"]
         assert (disk["durable"], disk["syncs"], disk["sync_p99_us"]) == (False, 0, 0)
+
+
+def test_status_has_the_limits_of_the_revision_that_it_names() -> None:
+    """`client.limits()` relies on this. The store is ahead of the status until the loop ends its turn."""
+    field = str(Limit.SESSION_KEYS.value)
+    with Cluster(1) as cluster, ThreadPoolExecutor(1) as pool:
+        node = cluster.leader()
+
+        def change() -> dict[int, int]:
+            return {
+                node.execute(commands.set_limits({Limit.SESSION_KEYS: value}), timeout=60.0).revision: value
+                for value in range(1, 3000)
+            }
+
+        changes, seen = pool.submit(change), set()
+        while not changes.done():
+            status = node.status()
+            seen.add((status["revision"], status["limits"][field]))
+        values = changes.result()
+    assert [(revision, value) for revision, value in seen if values.get(revision, value) != value] == []

@@ -856,6 +856,7 @@ cdef cppclass LoopStats:
     uint64_t leader
     uint64_t commit
     uint64_t applied
+    uint64_t revision             # of the store that the other figures describe; a reader may be further
     uint64_t last_index
     uint64_t last_term
     uint64_t leader_contact_at    # of the last message from a leader

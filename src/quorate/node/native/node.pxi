@@ -711,7 +711,7 @@ cdef class NodeRun:
             "standing": STANDINGS[seen_standing],
             "commit": stats.commit,
             "applied": stats.applied,
-            "revision": self.reader.revision,
+            "revision": stats.revision,
             "last_index": stats.last_index,
             "durable_index": stats.durable_index,
             "elections": stats.elections,

@@ -236,6 +236,7 @@ cdef int publish_stats(Loop *loop) except -1 nogil:
     status.leader = loop.raft.leader
     status.commit = loop.core.commit_index
     status.applied = loop.applied.index
+    status.revision = applied_revision(store)
     status.last_index = loop.core.log.last_index
     status.last_term = loop.core.log.last_term
     status.leader_contact_at = loop.core.last_leader_contact_us
