@@ -120,8 +120,8 @@ class WarningLog:
         self._run = weakref.ref(run)
         self._name = name
         self._ended: queue.SimpleQueue[None] = queue.SimpleQueue()  # an Event must not be set in signal handlers
-        self._thread = DaemonThread(self._watch, f"quorate-log-{name}")
-        self._thread.start()
+        # Nothing joins the thread. If this object kept it, its stack would stay allocated after its end.
+        DaemonThread(self._watch, f"quorate-log-{name}").start()
 
     def end(self) -> None:
         """Stop the thread. May be called again."""
