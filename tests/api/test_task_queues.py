@@ -46,7 +46,8 @@ def test_tasks_continue_when_a_process_of_the_pool_is_killed(tmp_path: Path) -> 
     (tmp_path / "caller.py").write_text(CALLER)
     for name in ("queue", "results"):
         (tmp_path / name).mkdir()
-    environment = {**os.environ, "FOLDER": str(tmp_path), "PYTHONPATH": str(tmp_path)}
+    paths = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
+    environment = {**os.environ, "FOLDER": str(tmp_path), "PYTHONPATH": paths}
 
     def run_tasks(count: int) -> list[tuple[int, int]]:
         """Return the count and the process of each task."""

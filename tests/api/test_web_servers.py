@@ -51,12 +51,13 @@ def server(name: str, folder: Path) -> Iterator[int]:
     """Run a web server with three workers, and yield its port."""
     pytest.importorskip(name.partition("-")[0])
     (folder / "web.py").write_text(APPLICATION)
+    paths = os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
     with socket.create_server(("127.0.0.1", 0)) as listening:
         descriptor = listening.fileno()
         process = subprocess.Popen(
             [sys.executable, "-m", *(part.format(descriptor) for part in SERVERS[name])],
             cwd=folder,
-            env={**os.environ, "DATA": str(folder / "data"), "PYTHONPATH": str(folder)},
+            env={**os.environ, "DATA": str(folder / "data"), "PYTHONPATH": paths},
             pass_fds=[descriptor],
             start_new_session=True,
         )

@@ -69,8 +69,9 @@ class Replicas(contextlib.ExitStack):
 
     def start(self, names: str) -> None:
         """Start replicas, and wait until they answer."""
+        paths = os.pathsep.join(filter(None, [str(EXAMPLE), os.environ.get("PYTHONPATH")]))
         for name in names:
-            settings = {"NODE": name, "LISTEN": self._addresses[name], "PEERS": self._peers, "PYTHONPATH": str(EXAMPLE)}
+            settings = {"NODE": name, "LISTEN": self._addresses[name], "PEERS": self._peers, "PYTHONPATH": paths}
             settings |= {"RATE": str(RATE), "LEASE": str(self._lease), "HOME": str(self.folder)}
             with socket.create_server(("127.0.0.1", 0)) as listener, (self.folder / "log").open("ab") as log:
                 command = [sys.executable, "-B", "-m", *SERVERS[self._server].format(listener.fileno()).split()]
