@@ -88,12 +88,8 @@ TIMED = {
 """Times and rates. Each has at least three rounds, unless its page says otherwise, and is measured on only one page."""
 
 COUNTED = {
-    "footprint": Page(["footprint"], 5, ["etcd", "Redis"], omitted=["speed"]),
-    "footprint-large": Page(["footprint --scale 10 --peers"], 5, omitted=["speed"]),
+    "footprint": Page(["footprint"], 7, ["etcd", "Redis"], omitted=["speed"]),
+    "footprint-large": Page(["footprint --scale 10 --peers"], 10, omitted=["speed"]),
     "sizing": Page(["sizing --copies 100000 --tasks 400"], 1),
-    "task-scale": Page(
-        ["task-scale --workers 2 8 64 --waiting 1000 100000 --groups 1 10000 --seconds 3 --rounds 1"],
-        5,
-    ),
 }
 """Bytes and processor times. They vary little, so one round is enough."""
