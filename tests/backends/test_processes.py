@@ -14,6 +14,7 @@ import pytest
 
 from app.test_forks import run_host
 from backends.servers import CONSUL, Cluster
+from node.test_descriptor_shortage import check_recovery
 from recipes.test_gevent import PROGRAM as GREEN
 from services.test_processes import FORKED
 
@@ -58,6 +59,11 @@ def test_child_of_a_host_that_skips_the_fork_hooks_has_its_own_state(plain_url: 
 
 def test_client_works_in_a_configured_process(plain_url: str) -> None:
     assert run(CONFIGURED, plain_url) == ""
+
+
+@pytest.mark.parametrize("state", ["new", "used"])
+def test_client_works_again_after_a_shortage_of_descriptors(plain_url: str, state: str) -> None:
+    check_recovery(plain_url, state)
 
 
 def test_other_greenlets_run_while_one_waits_for_a_lock(plain_url: str) -> None:

@@ -1,4 +1,4 @@
-"""A process without free descriptors: the node refuses writes for a while instead of stopping."""
+"""A process without free descriptors: its node and its client refuse requests for a while instead of stopping."""
 
 from __future__ import annotations
 
@@ -57,6 +57,64 @@ with quorate.Node("a", listen="127.0.0.1:0", durability="memory") as node:
     print(max(most, connections["strangers"]), flush=True)
     files += [open("/dev/null") for _ in range(16)]
 """
+
+RECOVERING = """
+import contextlib, logging, os, resource, socket, sys, threading, time
+import quorate
+
+def use(timeout):
+    client.put("key", b"value", timeout=timeout)
+    with client.lock("lock", timeout=timeout):
+        pass
+
+def connections():
+    for name in os.listdir("/dev/fd"):
+        with contextlib.suppress(OSError):
+            connection = socket.fromfd(int(name), socket.AF_INET, socket.SOCK_STREAM)
+            if connection.getsockname()[:1] == ("127.0.0.1",):
+                yield connection
+
+failures = []
+threading.excepthook = sys.unraisablehook = failures.append
+logging.lastResort.addFilter(lambda record: not record.exc_info or failures.append(record))
+while os.open(os.devnull, os.O_RDONLY) < 64:
+    pass  # so the client cannot reuse a descriptor that it closes during the shortage
+limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+with quorate.connect(sys.argv[1]) as client:
+    if sys.argv[2] == "used":
+        use(60)
+    doomed = list(connections())
+    assert doomed or sys.argv[2] == "new"
+    resource.setrlimit(resource.RLIMIT_NOFILE, (64, limits[1]))
+    for connection in doomed:
+        with contextlib.suppress(OSError):
+            connection.shutdown(socket.SHUT_RDWR)
+    with contextlib.suppress(quorate.QuorateError, OSError):  # the first lock imports a module
+        use(0.5)
+    time.sleep(0.5)
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert not failures, failures
+    deadline = time.monotonic() + 60
+    while True:
+        try:
+            use(10)
+            break
+        except quorate.QuorateError:  # a slow machine may have lost the session
+            assert time.monotonic() < deadline
+assert not failures, failures
+"""
+
+
+def check_recovery(url: str, state: str) -> None:
+    """Break the connections of a "new" or "used" client while its process has no descriptors, and use it afterward."""
+    subprocess.run([sys.executable, "-c", RECOVERING, url, state], timeout=200, check=True)
+
+
+@pytest.mark.parametrize("state", ["new", "used"])
+def test_client_works_again_after_the_shortage(state: str) -> None:
+    with quorate.Node("a", listen="127.0.0.1:0", durability="memory") as node:
+        node.wait_ready()
+        check_recovery(f"quorate://{node.address}", state)
 
 
 def test_node_keeps_running_without_free_descriptors(tmp_path: Path) -> None:

@@ -30,8 +30,9 @@ from quorate.backends.service import Session, Use
 from quorate.backends.transactions import Transactions
 from quorate.client import full_leases
 from quorate.client.background import BackgroundLoop
-from quorate.client.flow import Flow
+from quorate.client.flow import Flow, Pause
 from quorate.client.flow import seconds as seconds_of
+from quorate.client.thread_loops import SHORTAGE_SECONDS
 from quorate.engine.slot import Slot
 from quorate.errors import Indeterminate, NodeFailed, NoQuorum, NotHappened, QuorateError, SessionLost
 from quorate.store.views import Result, ResultFlag, Status
@@ -240,6 +241,10 @@ class ServiceSession:
         except QuorateError as error:
             self.opening.fail(error)
             self.lose(str(error))
+            return
+        except OSError as error:  # the process has no descriptors left
+            yield Pause(SHORTAGE_SECONDS)  # a request that waits opens the next session at once
+            self.lose(f"it could not be opened: {error}")
             return
         self._session = session
         # End the session when this object is collected. The garbage collector may run anywhere, so end it in the

@@ -8,17 +8,42 @@ gevent's sockets and greenlets belong to the thread that made them. So the runni
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import selectors
+import socket
 import sys
+import time
+from collections.abc import Callable
 from typing import Any, Final, final
 
 from quorate._process.inherited import occupy_standard_descriptors
 from quorate.client.greenlets import is_patched
 
-__all__ = ["new_event_loop", "run_forever"]
+__all__ = ["SHORTAGE_SECONDS", "create_when_possible", "new_event_loop", "run_forever"]
+
+SHORTAGE_SECONDS: Final = 0.05
+"""The pause between two attempts while the process has no free descriptors."""
+
+_log = logging.getLogger("quorate.client")
 
 type _Running = tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None]
+
+
+def create_when_possible(create: Callable[[], asyncio.AbstractEventLoop]) -> asyncio.AbstractEventLoop:
+    """Wait until the process has the descriptors for a loop, and create it. For threads that must not end."""
+    has_warned = False
+    while True:
+        try:
+            # A loop needs three. If it gets only some, it prints a traceback when it is collected.
+            with socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX):
+                pass
+            return create()
+        except OSError as error:
+            if not has_warned:
+                has_warned = True
+                _log.warning("the client cannot start an event loop, and keeps trying: %s", error)
+            time.sleep(SHORTAGE_SECONDS)
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:

@@ -50,7 +50,11 @@ class Members:
         trouble = "it has not answered"
         try:
             for host, port in self._url.hosts:
-                connection = MemberConnection(host, port, self._context, on_failure)
+                try:
+                    connection = MemberConnection(host, port, self._context, on_failure)
+                except (OSError, RuntimeError) as error:  # the process has no descriptor or no thread left
+                    trouble = str(error)
+                    continue
                 asked.append(connection)
                 carry(self._greet(connection), no_pause).then(functools.partial(_collect, answers, connection))
             for _ in asked:

@@ -16,6 +16,7 @@ from typing import Any, final
 
 from quorate._process.inherited import DaemonThread, block_sigpipe
 from quorate.backends.reply import Reply
+from quorate.client.thread_loops import create_when_possible
 from quorate.engine.slot import Slot
 from quorate.errors import ConnectionLost, Rejected
 
@@ -181,7 +182,7 @@ class LoopThread:
 
     def _work(self) -> None:
         block_sigpipe()
-        with contextlib.closing(_Loop(_native_selector())) as loop:
+        with contextlib.closing(create_when_possible(lambda: _Loop(_native_selector()))) as loop:
             self._loop = loop
             loop.call_soon(self._make_calls)
             if not self._is_closed:

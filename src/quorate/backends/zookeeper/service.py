@@ -98,7 +98,7 @@ class ZooKeeper:
         self._opening: dict[Reply[Session], SessionConnection] = {}
         self._connections: set[SessionConnection] = set()
         self._closed = threading.Event()
-        self._renewer: threading.Thread | None = None
+        self._is_renewing = False
 
     @property
     def trouble(self) -> str:
@@ -122,9 +122,9 @@ class ZooKeeper:
         if ttl < TTL_MIN:
             return failed(too_short(ttl, 4.0))
         connection = self._connect(ttl, report)
-        if self._renewer is None:
-            self._renewer = DaemonThread(self._renew_sessions, "quorate-zookeeper")
-            self._renewer.start()
+        if not self._is_renewing:
+            DaemonThread(self._renew_sessions, "quorate-zookeeper").start()
+            self._is_renewing = True  # only now, because the system may refuse the thread
         opening = carry(self._session_of(connection, lambda: self._connect(ttl, report)), no_pause)
         self._opening[opening] = connection
         opening.then(self._opening.pop)
