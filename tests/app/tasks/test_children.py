@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -120,9 +121,11 @@ async def test_tasks_wait_while_a_new_child_cannot_import_them(code, addition, c
 )
 @in_event_loop
 async def test_tasks_wait_while_the_system_refuses_a_child(code, module, function, number, monkeypatch):
-    refused_at = []
+    refused_at, original = [], getattr(module, function)
 
-    def refuse(*_, **__):
+    def refuse(*arguments, **options):
+        if threading.current_thread() is not threading.main_thread():  # the client starts its own loop at any time
+            return original(*arguments, **options)
         refused_at.append(time.monotonic())
         raise OSError(number, os.strerror(number))
 
