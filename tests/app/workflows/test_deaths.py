@@ -173,7 +173,9 @@ async def test_thread_that_the_system_refuses_counts_no_attempt(monkeypatch, cap
     def send() -> int:
         return q.attempt()
 
-    def refuse(thread):
+    def refuse(thread, start=threading.Thread.start):
+        if not thread.name.startswith("mail"):  # the client starts its own threads at any time
+            return start(thread)
         monkeypatch.undo()
         raise RuntimeError("can't start new thread")
 
