@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import quorate
+from python_path import python_path
 
 TASKS = """
 import os
@@ -46,7 +47,7 @@ def test_tasks_continue_when_a_process_of_the_pool_is_killed(tmp_path: Path) -> 
     (tmp_path / "caller.py").write_text(CALLER)
     for name in ("queue", "results"):
         (tmp_path / name).mkdir()
-    paths = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
+    paths = python_path(tmp_path)
     environment = {**os.environ, "FOLDER": str(tmp_path), "PYTHONPATH": paths}
 
     def run_tasks(count: int) -> list[tuple[int, int]]:

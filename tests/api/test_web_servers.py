@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 import quorate
+from python_path import python_path
 
 APPLICATION = """
 import os, quorate
@@ -51,7 +52,7 @@ def server(name: str, folder: Path) -> Iterator[int]:
     """Run a web server with three workers, and yield its port."""
     pytest.importorskip(name.partition("-")[0])
     (folder / "web.py").write_text(APPLICATION)
-    paths = os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
+    paths = python_path(folder)
     with socket.create_server(("127.0.0.1", 0)) as listening:
         descriptor = listening.fileno()
         process = subprocess.Popen(

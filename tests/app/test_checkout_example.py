@@ -1,6 +1,5 @@
 """The checkout example passes its own tests, starts with one command, and is quoted by its guide as it is."""
 
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +10,7 @@ import pytest
 from app.support.type_checks import run_mypy
 from cli.running import PATIENCE, Command, until
 from package.pages import blocks, reserved_ports
+from python_path import python_path
 
 TREE = Path(__file__).parents[2]
 EXAMPLE = TREE / "examples" / "checkout"
@@ -44,7 +44,7 @@ def test_example_passes_strict_type_checks(tmp_path):
 @pytest.mark.slow
 def test_one_command_starts_a_shop_that_ships_an_order(tmp_path):
     server = [sys.executable, "-m", "uvicorn", "web:api", "--port=0"]
-    paths = os.pathsep.join(filter(None, [str(EXAMPLE), os.environ.get("PYTHONPATH")]))
+    paths = python_path(EXAMPLE)
     with (
         reserved_ports(3) as port,
         Command("up", f"--port={port}", "--", *server, cwd=tmp_path, PYTHONPATH=paths) as up,

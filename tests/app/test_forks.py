@@ -15,6 +15,7 @@ import pytest
 import quorate
 from app.support.apps.forking_host import FORKS, PATIENCE, STATES
 from app.support.paths import APPS
+from python_path import python_path
 
 SOURCE = Path(quorate.__file__).parent
 UNSAFE = {
@@ -25,7 +26,7 @@ UNSAFE = {
 
 def run_host(program, *arguments, url, folder):
     """Run a program of ``APPS``, which has the checks. Return its exit code and its errors."""
-    path = os.pathsep.join(filter(None, [str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH")]))
+    path = python_path(Path(__file__).parents[1])
     with subprocess.Popen(
         [sys.executable, APPS / program, *arguments], env={**os.environ, "QUORATE_URL": url, "PYTHONPATH": path},
         cwd=folder, stderr=subprocess.PIPE, text=True, start_new_session=True,

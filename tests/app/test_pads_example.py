@@ -16,6 +16,7 @@ from websockets.sync.client import connect
 import quorate
 from cli.running import PATIENCE, QUORATE, until
 from package.pages import blocks
+from python_path import python_path
 
 TREE = Path(__file__).parents[2]
 EXAMPLE = TREE / "examples/pads"
@@ -75,7 +76,7 @@ class Site:
         self.client, self.url = self.node.client(), f"quorate://{self.node.address}"
 
     def start(self, count, target="web:application"):
-        paths = os.pathsep.join(filter(None, [str(EXAMPLE), os.environ.get("PYTHONPATH")]))
+        paths = python_path(EXAMPLE)
         environment = {**os.environ, "PYTHONPATH": paths, "QUORATE_URL": self.url}
         for _ in range(count):
             with socket.create_server(("127.0.0.1", 0)) as listener:

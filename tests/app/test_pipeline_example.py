@@ -14,13 +14,14 @@ from app.support.type_checks import run_mypy
 from cli.running import PATIENCE, Command, until
 from console.test_browser import page
 from package.pages import blocks, reserved_ports
+from python_path import python_path
 from quorate.testing import ProcessCluster
 
 __all__ = ["page"]
 
 TREE = Path(__file__).parents[2]
 EXAMPLE = TREE / "examples" / "pipeline"
-PATHS = os.pathsep.join(filter(None, [str(EXAMPLE), os.environ.get("PYTHONPATH")]))
+PATHS = python_path(EXAMPLE)
 
 RECORD = """
 window.seen = [];

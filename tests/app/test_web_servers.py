@@ -15,6 +15,7 @@ import pytest
 from app.support.paths import APPS
 from app.support.type_checks import run_mypy
 from cli.running import PATIENCE, Command
+from python_path import python_path
 
 pytestmark = pytest.mark.slow
 
@@ -47,7 +48,7 @@ site = get_wsgi_application()
 @contextlib.contextmanager
 def serve(command, folder, url, modules):
     """Start a server on a listening socket, whose descriptor replaces the braces. Yield a client."""
-    path = os.pathsep.join(filter(None, [str(modules), os.environ.get("PYTHONPATH")]))
+    path = python_path(modules)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"http://127.0.0.1:{listener.getsockname()[1]}"
         server = subprocess.Popen(

@@ -15,6 +15,7 @@ from app.support.apps import patient_app
 from app.support.django_project import new_project
 from app.support.paths import APPS
 from backends.setups import SETTINGS, cluster_of, installed
+from python_path import python_path
 from quorate import QuorateError
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.status import read_health
@@ -61,7 +62,7 @@ class Site(contextlib.AsyncExitStack):
         self.workers, self.runs = {}, {}
         self.switches = {}
         """For each service, a function that stops it and one that starts it."""
-        self._environment = os.environ | {"PATIENT_FOLDER": str(folder), "PYTHONPATH": str(APPS)}
+        self._environment = os.environ | {"PATIENT_FOLDER": str(folder), "PYTHONPATH": python_path(APPS)}
         self._command = ["-m", "quorate", "app", "run", "patient_app:app"]
         self._app_count = 1
         self._django_ids = {}

@@ -13,6 +13,7 @@ import quorate
 from app.support.paths import APPS
 from cli import running
 from cli.running import Command
+from python_path import python_path
 from quorate.cli.processes.signals import Signals, do_nothing, handling
 
 SETTINGS = {
@@ -53,7 +54,7 @@ def test_command_starts_and_stops(
 ) -> None:
     arguments, lines, code = COMMANDS[name]
     inherit(setting, monkeypatch)
-    with Command(*arguments, cwd=tmp_path, QUORATE_URL=url, PYTHONPATH=str(APPS)) as command:
+    with Command(*arguments, cwd=tmp_path, QUORATE_URL=url, PYTHONPATH=python_path(APPS)) as command:
         for line in lines:
             command.line(line)
         assert command.end() == code

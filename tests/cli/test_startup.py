@@ -12,6 +12,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from python_path import python_path
 from quorate import cli
 from quorate.errors import InvalidArgument, NoQuorum, QuorateError
 
@@ -91,7 +92,7 @@ def test_interrupt_during_the_start_prints_nothing(tmp_path: Path) -> None:
     (tmp_path / "click.py").write_text("raise KeyboardInterrupt")
     done = subprocess.run(
         [sys.executable, "-m", "quorate", "status"],
-        env={**os.environ, "PYTHONPATH": str(tmp_path)},
+        env={**os.environ, "PYTHONPATH": python_path(tmp_path)},
         capture_output=True,
         text=True,
     )

@@ -14,6 +14,7 @@ import pytest
 
 from allowed_skips import ALLOWED
 from backends import servers
+from python_path import python_path
 
 TREE = Path(__file__).parents[2]
 SCRIPT = (TREE / ".ci/run").read_text(encoding="utf-8")
@@ -144,7 +145,7 @@ def run_sample(folder: Path, source: str, *options: str, stage: str = "") -> sub
     """Run pytest with the plugins of tests/conftest.py on a passing test, and on a second file with some source."""
     (folder / "test_passing.py").write_text("def test_passes(): pass\n")
     (folder / "test_sample.py").write_text(f"import pytest\n{source}\n")
-    paths = os.pathsep.join(filter(None, [str(TREE / "tests"), os.environ.get("PYTHONPATH")]))
+    paths = python_path(TREE / "tests")
     environment = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": "", "PYTHONPATH": paths}
     environment = {**os.environ, **environment, "CI_CURRENT_STAGE": stage}
     command = [sys.executable, "-m", "pytest", "-p", "allowed_skips", "-p", "app_variants", *options]

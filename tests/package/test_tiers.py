@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import tiers
+from python_path import python_path
 
 TREE = Path(__file__).parents[2]
 SAMPLE = """
@@ -37,7 +38,7 @@ def test_each_tier_runs_in_its_stage_and_is_measured(tmp_path: Path) -> None:
     (tmp_path / "tests/conftest.py").write_text((TREE / "tests/conftest.py").read_text("utf-8") + SAMPLE_TIERS)
     (tmp_path / "costly.txt").write_text("tests/test_a.py::test_costly\ntests/test_b.py\n")
     (tmp_path / "tests/test_b.py").write_text("def test_in_costly_file(): pass")
-    paths = os.pathsep.join(filter(None, [str(TREE / "tests"), os.environ.get("PYTHONPATH")]))
+    paths = python_path(TREE / "tests")
     environment = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": "", "PYTHONPATH": paths}
 
     def run(*options: str) -> dict[str, float]:

@@ -15,6 +15,7 @@ from package.pages import Page, blocks
 from polling import until
 from postgres.ledger import PATIENCE
 from postgres.test_guide import shell
+from python_path import python_path
 
 pytestmark = pytest.mark.slow
 TREE = Path(__file__).parents[2]
@@ -125,7 +126,7 @@ def test_deployment_starts_a_worker_that_becomes_ready(postgres, tmp_path):
     assert {variable["name"] for variable in container["env"]} == {"POD_IP", "QUORATE_URL"}
     own = {"0.0.0.0:7500": "127.0.0.1:0", "$(POD_IP)": "127.0.0.1", "0.0.0.0:7480": f"unix:{socket}"}
     options = [f"{name}={own.get(value, value)}" for name, value in (word.split("=") for word in container["args"])]
-    environment = {"QUORATE_URL": postgres.limited_url(), "PYTHONPATH": str(TREE / "examples/auction")}
+    environment = {"QUORATE_URL": postgres.limited_url(), "PYTHONPATH": python_path(TREE / "examples/auction")}
     with Command(*container["command"][1:], *options, cwd=tmp_path, **environment) as worker:
         worker.line("worker started")
         until(lambda: fetch(str(socket), container["readinessProbe"]["httpGet"]["path"])[0] == 200)

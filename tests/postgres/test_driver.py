@@ -14,12 +14,13 @@ import pytest
 
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import until
+from python_path import python_path
 from quorate.postgres.database import Database
 from quorate.postgres.url import parse_url
 
 
 def run_python(*arguments, path=Path(__file__).parents[1]):
-    environment = os.environ | {"PYTHONPATH": str(path)}
+    environment = os.environ | {"PYTHONPATH": python_path(path)}
     return subprocess.check_output([sys.executable, *arguments], env=environment, text=True, timeout=300)
 
 

@@ -21,6 +21,7 @@ from polling import until
 from postgres.haproxy import haproxy
 from postgres.hosts import HUB, NETWORKS, SAME_HOST, SAME_PORT, Hub, HubPgBouncer, HubPostgres, inside
 from postgres.setups import role_of
+from python_path import python_path
 
 pytestmark = pytest.mark.slow
 
@@ -44,7 +45,7 @@ class Host:
             self.url = url.replace(server, stack.enter_context(haproxy(server, HUB)))
 
     def start(self, *arguments, machine=None, **options):
-        environment = os.environ | {"QUORATE_URL": self.url, "PYTHONPATH": str(TESTS)}
+        environment = os.environ | {"QUORATE_URL": self.url, "PYTHONPATH": python_path(TESTS)}
         with inside(machine := machine or self.hub.new_machine()):
             command = [sys.executable, "-m", *arguments]
             process = subprocess.Popen(command, cwd=self.folder, env=environment, text=True, **options)

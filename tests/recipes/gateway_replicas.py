@@ -22,6 +22,7 @@ import httpx
 
 import quorate
 from polling import until
+from python_path import python_path
 from quorate.testing.processes import reserve_port
 
 EXAMPLE = Path(__file__).parents[2] / "examples/gateway"
@@ -69,7 +70,7 @@ class Replicas(contextlib.ExitStack):
 
     def start(self, names: str) -> None:
         """Start replicas, and wait until they answer."""
-        paths = os.pathsep.join(filter(None, [str(EXAMPLE), os.environ.get("PYTHONPATH")]))
+        paths = python_path(EXAMPLE)
         for name in names:
             settings = {"NODE": name, "LISTEN": self._addresses[name], "PEERS": self._peers, "PYTHONPATH": paths}
             settings |= {"RATE": str(RATE), "LEASE": str(self._lease), "HOME": str(self.folder)}

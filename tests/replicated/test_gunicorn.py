@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from api.faces import url_of
+from python_path import python_path
 
 APPLICATION = """
 import os, time, quorate
@@ -42,7 +43,7 @@ def application(environ, start_response):
 def test_preloaded_replica_applies_each_command_once(one_node: Any, tmp_path: Path, patch: str) -> None:
     (tmp_path / "web.py").write_text(patch + APPLICATION)
     pytest.importorskip("gunicorn")
-    paths = {"HOME": str(tmp_path), "PYTHONPATH": str(Path(__file__).parents[1])}
+    paths = {"HOME": str(tmp_path), "PYTHONPATH": python_path(Path(__file__).parents[1])}
     with socket.create_server(("127.0.0.1", 0)) as listener, (tmp_path / "log").open("w+") as log:
         options = ["-k", "gevent", "--preload", "--workers", "2", "--bind", f"fd://{listener.fileno()}"]
         with subprocess.Popen(

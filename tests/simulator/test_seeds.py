@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from python_path import python_path
 from simulator.bugs.old_bugs import OLD_BUGS
 from simulator.generating.generator import generate
 from simulator.playing.play import judge
@@ -73,7 +74,7 @@ def digests_in_new_process(seeds, hash_seed):
         f"print(*(judge(generate(seed)).digest for seed in {seeds}))"
     )
     environment = os.environ | {"PYTHONHASHSEED": str(hash_seed)}
-    environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(TESTS), os.environ.get("PYTHONPATH")]))
+    environment["PYTHONPATH"] = python_path(TESTS)
     return subprocess.check_output([sys.executable, "-c", program], env=environment, text=True).split()
 
 

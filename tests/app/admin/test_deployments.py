@@ -11,6 +11,7 @@ import pytest
 from app.admin.conftest import on_every_store
 from app.support.paths import APPS
 from cli.running import PATIENCE, QUORATE, Command, until
+from python_path import python_path
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +26,7 @@ class Shop:
 
     def __init__(self, shell, store, folder, stack):
         self.shell, self.folder, self.stack, self.worker = shell, folder, stack, None
-        self.environment = {"QUORATE_URL": shell.url, "QUORATE_APP_STORE": store, "PYTHONPATH": str(APPS)}
+        self.environment = {"QUORATE_URL": shell.url, "QUORATE_APP_STORE": store, "PYTHONPATH": python_path(APPS)}
 
     def start(self, build):
         command = Command("app", "run", "deployed_app:app", cwd=self.folder, BUILD=build, **self.environment)

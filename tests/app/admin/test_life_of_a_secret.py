@@ -12,6 +12,7 @@ import pytest
 
 from app.support.hidden_values import TRACES, VISIBLE, WORD
 from app.support.secret_places import CHANGING_COMMANDS, OTHER_COMMANDS, READING_COMMANDS, REVEALING_COMMANDS
+from python_path import python_path
 from quorate.cli import main
 from quorate.console.server import Console
 
@@ -34,7 +35,7 @@ def test_no_output_shows_a_hidden_value(service, request, tmp_path):
         server = request.getfixturevalue("database")
         server.sql(f"CREATE ROLE teller LOGIN PASSWORD '{WORD}'", "CREATE DATABASE vault OWNER teller")
         url = f"postgresql://teller:{WORD}@127.0.0.1:{server.port}/vault"
-    paths = os.pathsep.join(filter(None, [str(TESTS), os.environ.get("PYTHONPATH")]))
+    paths = python_path(TESTS)
     environment = os.environ | {"PYTHONPATH": paths, "QUORATE_URL": f"{url}?timeout=120"}
     story = subprocess.run(
         [sys.executable, "-m", "app.support.secret_story"],

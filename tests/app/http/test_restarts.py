@@ -18,6 +18,7 @@ from app.support.event_loop import in_event_loop
 from app.support.web import PATIENCE, chromium_page, eventually, parse_events
 from package.pages import blocks, reserved_ports
 from package.test_manual import PAGES, TREE
+from python_path import python_path
 
 PIPELINE = TREE / "examples" / "pipeline"
 SHOP = """
@@ -78,7 +79,7 @@ async def answers(web):
 @contextlib.asynccontextmanager
 async def uvicorn(folder, url, socket):
     """Serve ``web:api`` of a folder, and yield the process and a client."""
-    path = os.pathsep.join(filter(None, [str(TREE / "tests"), os.environ.get("PYTHONPATH")]))
+    path = python_path(TREE / "tests")
     environment = os.environ | {"QUORATE_URL": url, "PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": "1"}
     command = sys.executable, "-m", "uvicorn", "web:api", f"--uds={socket}", "--no-access-log"
     transport = httpx.AsyncHTTPTransport(uds=socket, verify=False)
