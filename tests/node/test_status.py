@@ -80,3 +80,13 @@ def test_status_has_the_limits_of_the_revision_that_it_names() -> None:
             seen.add((status["revision"], status["limits"][field]))
         values = changes.result()
     assert [(revision, value) for revision, value in seen if values.get(revision, value) != value] == []
+
+
+def test_status_counts_a_write_that_was_acknowledged_before() -> None:
+    """Otherwise a worker that has made room in the store would erase a second batch of runs for the same excess."""
+    with Cluster(1) as cluster:
+        node = cluster.leader()
+        before = node.status()["store"]["keys"]
+        for count in range(1, 3000):
+            node.execute(commands.put(f"key{count}", b""), timeout=60.0)
+            assert node.status()["store"]["keys"] == before + count

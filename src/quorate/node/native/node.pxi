@@ -692,7 +692,7 @@ cdef class NodeRun:
             timeout -= slice_seconds
 
     def status(self):
-        """Return the stats of the loop as of its last turn."""
+        """Return the stats of the loop as of its last turn. Those of the store include every answered write."""
         cdef LoopStats stats
         cdef uint32_t follower
         cdef int i

@@ -225,10 +225,25 @@ cdef int write_client_status(Loop *loop, const buffer *label, sink *out) except 
     return 0
 
 
+cdef void copy_store_figures(StoreState *store, LoopStats *status) noexcept nogil:
+    status.revision = applied_revision(store)
+    status.sessions = store.sessions.size()
+    status.store_keys = forest_count(store.trees, KEYS)
+    status.store_bytes = forest_bytes(store.trees)
+    status.store_version = store.cluster_version
+    memcpy(status.limits, store.limits, sizeof(store.limits))
+
+
+cdef void publish_store_figures(Loop *loop) noexcept nogil:
+    """Call this before answering a write, because the caller may read the status before the turn ends."""
+    pthread_mutex_lock(&loop.shared.lock)
+    copy_store_figures(loop.store, &loop.shared.stats)
+    pthread_mutex_unlock(&loop.shared.lock)
+
+
 cdef int publish_stats(Loop *loop) except -1 nogil:
     """Update what other threads may see of the loop."""
     cdef LoopStats *status = &loop.shared.stats
-    cdef StoreState *store = loop.store
     cdef int i
     pthread_mutex_lock(&loop.shared.lock)
     status.role = loop.raft.role
@@ -236,7 +251,6 @@ cdef int publish_stats(Loop *loop) except -1 nogil:
     status.leader = loop.raft.leader
     status.commit = loop.core.commit_index
     status.applied = loop.applied.index
-    status.revision = applied_revision(store)
     status.last_index = loop.core.log.last_index
     status.last_term = loop.core.log.last_term
     status.leader_contact_at = loop.core.last_leader_contact_us
@@ -262,11 +276,7 @@ cdef int publish_stats(Loop *loop) except -1 nogil:
     for i in range(COUNTERS):
         status.counters[i] = loop.peers.counters[i]
     publish_expiry(loop, status)
-    status.sessions = store.sessions.size()
-    status.store_keys = forest_count(store.trees, KEYS)
-    status.store_bytes = forest_bytes(store.trees)
-    status.store_version = store.cluster_version
-    memcpy(status.limits, store.limits, sizeof(store.limits))
+    copy_store_figures(loop.store, status)
     status.log_entries = loop.core.log.last_index - loop.core.log.evicted_index
     status.log_bytes = loop.core.log.payload_bytes
     publish_followers(loop.core, status)

@@ -24,6 +24,7 @@ cdef int apply_entries(Loop *loop, Update *update) except -1 nogil:
     loop.applied.unreported = True
     check_caught_up(loop, loop.core.commit_index)
     track_sessions(loop)
+    publish_store_figures(loop)
     while not loop.requests.proposals.empty():
         at = loop.requests.proposals.begin()
         index = dereference(at).first
