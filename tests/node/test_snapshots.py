@@ -314,7 +314,9 @@ def test_node_that_missed_few_entries_gets_no_snapshot(tmp_path: Path) -> None:
 
 
 def test_snapshot_transfer_resumes_after_a_broken_connection(tmp_path: Path, gateway: Gateway) -> None:
-    cluster = Cluster(path=tmp_path, config=EAGER, faults=True)
+    # Another leader or a newer snapshot would begin the transfer again.
+    config = replace(EAGER, election_timeout_min_ms=2000, election_timeout_max_ms=3000)
+    cluster = Cluster(path=tmp_path, config=config, faults=True)
     lagging = put_behind_gateway(cluster, "c", gateway)
     with cluster:
         lagging.wait_ready(PATIENCE)
@@ -328,7 +330,9 @@ def test_snapshot_transfer_resumes_after_a_broken_connection(tmp_path: Path, gat
         gateway.shut()
         fill(leader, 0, 2_000)
         until(lambda: has_compacted(leader.status(), index), PATIENCE)
-        wait_settled(cluster.nodes["a"], cluster.nodes["b"])  # a newer snapshot would begin the transfer again
+        wait_settled(cluster.nodes["a"], cluster.nodes["b"])
+        until(lambda: not is_snapshot_due(leader), PATIENCE)
+        term = leader.status()["term"]
         cluster.faults["c"].slow("write", seconds=0.02, path=".part")
         gateway.open = True
         until(lambda: snapshot(lagging)["chunks_received"] >= 3, PATIENCE)
@@ -340,7 +344,7 @@ def test_snapshot_transfer_resumes_after_a_broken_connection(tmp_path: Path, gat
         snapshot_status = snapshot(lagging)
         # No chunk came twice, so the second connection continued where the first one ended.
         pieces = -(-snapshot_status["bytes"] // EAGER.snapshot_chunk_bytes)
-        assert snapshot_status["chunks_received"] == pieces > first
+        assert snapshot_status["chunks_received"] == pieces > first, f"terms {term} to {leader.status()['term']}"
         assert_alike(cluster, tmp_path)
 
 
