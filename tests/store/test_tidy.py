@@ -3,6 +3,8 @@
 import itertools
 import random
 
+import pytest
+
 from quorate.store import commands as c
 from quorate.store.views import Limit
 from store.driver import Driver
@@ -63,6 +65,27 @@ def test_entries_are_applied_between_the_steps():
         assert driver.do(command) == twin.do(command)
     assert driver.saved() == twin.saved()
     assert driver.store.figures()["slabs"] < twin.store.figures()["slabs"] - 5
+
+
+@pytest.mark.parametrize("steps", range(0, 60, 5))
+def test_rows_that_are_deleted_between_the_steps_leave_no_memory_behind(steps):
+    driver = thinned_store()
+    for number in range(KEYS):
+        driver.ok(c.put(f"later/{number % 10}/{number}", bytes(1000)))
+    for step in range(steps):
+        driver.store.tidy(step * SECOND)
+    driver.ok(c.delete_range("later/1", "later/8"))
+    driver.ok(c.delete_range("later/8", "later0"))
+    driver.ok(c.put("last", b""))  # the history lets go of the deleted rows
+    assert tidy(driver.store, range(steps, steps + 20)) <= 10
+
+
+def test_tidying_ends_although_readers_keep_rows_in_place():
+    store = thinned_store().store
+    rows = [store.reader.get(f"{number}") for number in range(KEYS * 9 // 10, KEYS)]
+    assert tidy(store, range(20)) > 16
+    assert not any(store.tidy(second * SECOND) for second in range(20, 40))
+    assert all(rows)
 
 
 def test_row_outlives_its_store():

@@ -21,10 +21,15 @@ cdef void begin_sweep(StoreState *store, bint may_move_rows) noexcept nogil:
     store.tidying.may_move_rows = may_move_rows
 
 
+cdef inline uint64_t least_surplus(pool_figures figures) noexcept nogil:
+    """The surplus that is not worth a sweep."""
+    return SURPLUS_MIN + figures.used // 64
+
+
 cdef void choose_tidying(StoreState *store, uint64_t now, bint is_urgent) noexcept nogil:
     cdef pool *blocks = forest_pool(store.trees)
     cdef pool_figures figures = pool_measure(blocks)
-    cdef uint64_t least = SURPLUS_MIN + figures.used // 64
+    cdef uint64_t least = least_surplus(figures)
     if figures.surplus > (least if is_urgent else SURPLUS_AT_ONCE + figures.used // 2):
         begin_sweep(store, True)
     elif now >= store.tidying.due_us:
@@ -67,6 +72,7 @@ cdef bint move_events(StoreState *store) noexcept nogil:
 cdef int store_tidy(StoreState *store, uint64_t now, bint is_urgent) except -1 nogil:
     cdef Tidying *tidying = &store.tidying
     cdef pool *blocks = forest_pool(store.trees)
+    cdef pool_figures figures
     cdef int has_more
     if pool_collect(blocks, OBJECTS_PER_STEP):
         return True
@@ -87,5 +93,7 @@ cdef int store_tidy(StoreState *store, uint64_t now, bint is_urgent) except -1 n
             tidying.phase = TIDY_MOVING_EVENTS
     elif not move_events(store):
         pool_end_draining(blocks)
-        begin_sweep(store, False)
+        # A move takes as much as it frees. So a surplus comes from deletions meanwhile, which have thinned other slabs.
+        figures = pool_measure(blocks)
+        begin_sweep(store, figures.surplus > least_surplus(figures))
     return tidying.phase != TIDY_RESTING
