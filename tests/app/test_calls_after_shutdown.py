@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from collections.abc import AsyncIterator, Callable
 from typing import Any
@@ -38,8 +39,13 @@ class Cart(q.Component[str]):
 async def hear(text: str) -> None: ...
 
 
-def open_files() -> list[str]:
-    return os.listdir("/dev/fd")
+def open_files() -> set[tuple[str, int]]:
+    """Return the descriptors with their inodes, which tell a new file from a closed one with the same number."""
+    found = set()
+    for name in os.listdir("/dev/fd"):
+        with contextlib.suppress(OSError):  # it has just been closed
+            found.add((name, os.fstat(int(name)).st_ino))
+    return found
 
 
 async def first(stream: AsyncIterator[int]) -> int:
@@ -68,7 +74,7 @@ def test_reference_kept_after_the_end_is_refused_and_opens_nothing(is_worker: bo
                 ) as caught:
                     await call(cart, running)
                 assert str(caught.value).startswith("Cart 'anna': ") or name == "broadcast"
-            assert open_files() == before
+            assert open_files() <= before  # the collector may close what earlier tests have dropped
             assert await Cart.at("anna").add() == 1, "the other worker continues"
 
     asyncio.run(asyncio.wait_for(main(), 60))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import json
 import subprocess
 import sys
@@ -15,6 +14,7 @@ import pytest
 
 import quorate
 import quorate.aio
+from client.test_dropped_clients import check_dropped_clients
 from quorate.app.values.exceptions import is_outage_or_refusal
 from quorate.backends.connect import backend_of
 from quorate.backends.urls import parse_service_url
@@ -142,17 +142,9 @@ def test_keys_with_a_ttl_are_refused(client: quorate.Client) -> None:
     assert client.get("k") is None
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="descriptors and threads are listed in /proc")
 def test_dropped_client_ends_its_threads(plain_url: str) -> None:
-    def use() -> None:
-        dropped = quorate.connect(plain_url, timeout=30)
-        dropped.group("workers").join("forgotten").leave()
-        dropped.watch("k").next(0.01)
-
-    with quorate.connect(plain_url, timeout=30) as client:
-        client.put("k", b"")
-        before = threading.active_count()
-        use()
-        assert until(lambda: gc.collect() >= 0 and threading.active_count() <= before, 60)
+    check_dropped_clients(plain_url, "put", "group", "watch", "asyncio")
 
 
 def test_threads_end_when_a_service_with_open_sessions_is_closed(plain_url: str) -> None:

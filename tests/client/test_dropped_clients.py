@@ -1,90 +1,97 @@
-"""A client that is dropped without close() releases its descriptors and threads, as a file does."""
+"""A client that is dropped without close() releases its descriptors and threads, as a file does.
+
+Each case has its own process, because the threads and descriptors that other tests leave behind come and go.
+"""
 
 from __future__ import annotations
 
-import asyncio
-import gc
-import os
+import subprocess
 import sys
-import threading
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Iterator
 
 import pytest
 
 import quorate
-import quorate.aio
-from node.clusters import free_sockets, until
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="descriptors and threads are counted in /proc")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="descriptors and threads are listed in /proc")
 
+PROGRAM = """
+import asyncio, contextlib, gc, os, pathlib, sys, threading, time
+from concurrent.futures import ThreadPoolExecutor
+import quorate, quorate.aio
 
-@pytest.fixture(scope="module")
-def url() -> Iterator[str]:
-    (listener,) = free_sockets(1)
-    members = {"a": f"127.0.0.1:{listener.getsockname()[1]}"}
-    with quorate.Node("a", members=members, listen=listener, durability="memory") as node:
-        node.wait_ready(30)
-        yield f"quorate://{node.address}?timeout=20"
-
-
-def resources() -> tuple[int, int, int]:
-    """Count the descriptors, native threads and Python threads of this process."""
+def resources():
     gc.collect()
-    return len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task")), threading.active_count()
+    found = set(threading.enumerate())
+    for path in pathlib.Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(OSError):  # it has just been closed
+            found.add((path.name, os.readlink(path)))
+    for path in pathlib.Path("/proc/self/task").iterdir():
+        with contextlib.suppress(OSError):  # it has just ended
+            found.add((path.name, (path / "comm").read_text()))
+    return found
 
+def connect():
+    return quorate.local() if url == "local" else quorate.connect(url)
 
-def use_lock(client: Any) -> None:
+def use_lock(client):
     with client.lock("lock"):
         pass
 
-
-def use_queue(client: Any) -> None:
+def use_queue(client):
     jobs = client.queue("jobs")
     jobs.put(b"1")
     jobs.get().ack()
 
+async def use_asyncio():
+    client = await quorate.aio.connect(url)
+    await client.put("k", b"v")
+    async with client.lock("lock"):
+        pass
 
-USES: dict[str, Callable[[Any], object]] = {
-    "put": lambda client: client.put("k", b"v"),
-    "lock": use_lock,
-    "queue": use_queue,
-    "callback": lambda client: (client.on_state(print), client.get("k")),
-    "watch": lambda client: client.watch("k").next(0.01),
-    "session": lambda client: client.session().close(),
-    "ring": lambda client: client.ring("ring"),
+USES = {
+    "put": lambda: connect().put("k", b"v"),
+    "lock": lambda: use_lock(connect()),
+    "queue": lambda: use_queue(connect()),
+    "callback": lambda: ((client := connect()).on_state(print), client.get("k")),
+    "watch": lambda: connect().watch("k").next(0.01),
+    "session": lambda: connect().session().close(),
+    "ring": lambda: connect().ring("ring"),
+    "group": lambda: connect().group("workers").join("forgotten").leave(),
+    "asyncio": lambda: loop.run_until_complete(use_asyncio()),
 }
 
+url, *uses = sys.argv[1:]
+loop = asyncio.new_event_loop()
+loop.set_default_executor(ThreadPoolExecutor(1))  # a larger pool may add a thread at any time, and keeps it
+loop.run_until_complete(asyncio.to_thread(int))
+before = resources()
+for use in 3 * uses:
+    USES[use]()
+deadline = time.monotonic() + 60
+while left := resources() - before:
+    assert time.monotonic() < deadline, left
+    loop.run_until_complete(asyncio.sleep(0.02))
+"""
 
-@pytest.mark.parametrize("use", USES)
+
+def check_dropped_clients(url: str, *uses: str) -> None:
+    """Drop a client after each of these ``USES``, and wait until nothing is left. The URL may be "local"."""
+    subprocess.run([sys.executable, "-c", PROGRAM, url, *uses], timeout=200, check=True)
+
+
+@pytest.fixture(scope="module")
+def url() -> Iterator[str]:
+    with quorate.Node("a", listen="127.0.0.1:0", durability="memory") as node:
+        node.wait_ready(30)
+        yield f"quorate://{node.address}?timeout=20"
+
+
+@pytest.mark.parametrize("use", ["put", "lock", "queue", "callback", "watch", "session", "ring", "group"])
 @pytest.mark.parametrize("kind", ["remote", "local"])
 def test_dropped_client_is_collected(url: str, kind: str, use: str) -> None:
-    def once() -> None:
-        USES[use](quorate.connect(url) if kind == "remote" else quorate.local())
-
-    once()  # some resources are created once per process and stay
-    before = resources()
-    for _ in range(3):
-        once()
-    assert until(lambda: all(now <= then for now, then in zip(resources(), before, strict=True)), 20)
+    check_dropped_clients(url if kind == "remote" else "local", use)
 
 
-def test_dropped_asyncio_client_is_collected_while_its_loop_runs(url: str) -> None:
-    async def body() -> None:
-        async def once() -> None:
-            client = await quorate.aio.connect(url)
-            await client.put("k", b"v")
-            async with client.lock("lock"):
-                pass
-
-        await once()
-        before = resources()
-        for _ in range(3):
-            await once()
-        for _ in range(400):
-            if all(now <= then for now, then in zip(resources(), before, strict=True)):
-                return
-            await asyncio.sleep(0.05)
-        pytest.fail(f"the process has {resources()}, and had {before}")
-
-    asyncio.run(body())
+def test_dropped_asyncio_client_is_collected_while_its_loop_is_open(url: str) -> None:
+    check_dropped_clients(url, "asyncio")
