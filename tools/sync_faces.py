@@ -24,7 +24,6 @@ EXTRA_IMPORTS = "from quorate.recipes._grant import thread_owner, thread_owner_n
 """Names that the rules bring in. Those that a file does not need are dropped."""
 
 RULES = [
-    (r"(?m)^ *self\._enter_scope\(\)\n", ""),  # a thread cannot be canceled, and Ctrl-C could land in the call
     (r"(?m)^ *if .*:  # only asyncio\n.*\n", ""),
     (r"(?m)^( *)(\w+) = (.*)\n\1return \2$", r"\1return \3"),
     (r"(?m)^( *)\S.*# threads: (.*)$", r"\1\2"),

@@ -36,6 +36,7 @@ class Process(Caller):
         self.is_calling = self.is_working = self.fails = False
         options = permit_options(self.client, PermitKind.ELECTION, "the election", "e", lease=LEASE)
         self.candidacy = Candidacy(options, AT_ONCE, self, lambda holders: Term(holders, ThreadRunner()), None, None)
+        self.candidacy.open()
 
     def start(self, name: str, callback: Callable[..., Any], *arguments: Any, is_vital: bool = False) -> Reply[Outcome]:
         ended: Reply[Outcome] = Reply()

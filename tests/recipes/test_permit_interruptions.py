@@ -1,5 +1,4 @@
-"""Ctrl-C and cancellations at random points of read-write locks, semaphores, elections and sticky locks leave nothing
-behind."""
+"""Ctrl-C and cancellations leave nothing behind: at random points with a rival, and at each point of every block."""
 
 from __future__ import annotations
 
@@ -17,6 +16,7 @@ import pytest
 import quorate
 import quorate.aio
 from api.faces import url_of
+from recipes import interrupt_each_point
 
 INTERRUPTED = """
 import json, random, signal, sys, threading, time
@@ -110,71 +110,15 @@ def test_interrupted_calls_leave_no_holder_or_waiter(one_node: quorate.Node, rec
     assert counts["interrupted"] == 60
 
 
-EVERY_POINT = """
-import sys, time
-import quorate
-from quorate.client.flow import run
-
-client = quorate.connect()
-core = client._core
-make = {
-    "lock": client.lock,
-    "reentrant": lambda name: client.lock(name, reentrant=True),
-    "max_hold": lambda name: client.lock(name, max_hold=600.0),
-    "background": lambda name: client.lock(name, background_release=True),
-    "multi_lock": lambda name: client.multi_lock([name, name + "/second"]),
-    "rwlock": lambda name: client.rwlock(name).write(),
-    "semaphore": lambda name: client.semaphore(name, 2).acquire(2),
-    "election": lambda name: client.election(name).campaign(b"me"),
-}[sys.argv[1]]
-
-def is_interrupted(name, point):
-    # Python handles a signal when it enters a function, and when a function written in C has returned.
-    def count(frame, event, argument):
-        nonlocal point
-        if event == "call" and frame.f_code.co_qualname in ("Permits.__enter__", "Term.__enter__"):
-            return  # acquire() has returned and no block has begun, so the program holds, as after a bare acquire()
-        point -= event in ("call", "c_return")
-        if point == 0:
-            raise KeyboardInterrupt
-    def interrupt(*_):
-        sys.setprofile(None)
-        raise KeyboardInterrupt
-    try:
-        sys.setprofile(count)
-        with make(name):
-            pass
-        sys.setprofile(None)
-    except KeyboardInterrupt:
-        pass
-    return point <= 0
-
-with make(sys.argv[1]):  # starts the threads of the client, which tests/client/test_interrupted_starts.py interrupts
-    pass
-point = 1
-while is_interrupted(name := f"{sys.argv[1]}-{point}", point):
-    deadline = time.monotonic() + 20
-    for key in (name, name + "/second"):
-        while (found := run(core.backend.permit(core.prefix + key.encode(), 10, 20.0))) and found.queue:
-            assert time.monotonic() < deadline, found
-            time.sleep(0.002)
-    point += 1
-print(point)
-client.close()
-"""
-
-
-@pytest.mark.parametrize(
-    "recipe", ["lock", "reentrant", "max_hold", "background", "multi_lock", "rwlock", "semaphore", "election"]
-)
-def test_an_interruption_at_each_point_leaves_no_holder(one_node: quorate.Node, recipe: str) -> None:
-    url = f"{url_of(one_node)}/each-point/"
+@pytest.mark.parametrize("kind", interrupt_each_point.BLOCKS)
+def test_an_interruption_at_each_point_of_a_block_leaves_nothing(one_node: quorate.Node, kind: str) -> None:
+    url = f"{url_of(one_node)}/each-point-{kind}/"
     done = subprocess.run(
-        [sys.executable, "-c", EVERY_POINT, recipe],
-        env={**os.environ, "QUORATE_URL": url}, capture_output=True, text=True, timeout=300, check=False,
+        [sys.executable, interrupt_each_point.__file__, kind],
+        env={**os.environ, "QUORATE_URL": url}, capture_output=True, text=True, timeout=550, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
-    assert int(done.stdout) > 100
+    assert int(done.stdout) > (50 if kind == "session" else 100)
 
 
 @pytest.mark.parametrize("recipe", ["rwlock", "semaphore", "election", "sticky"])

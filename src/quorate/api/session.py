@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from types import TracebackType
 from typing import Any, final
 
 from quorate._switches import refuse_boolean
 from quorate.api.core import Core
 from quorate.client.backend import ClientSession
+from quorate.recipes.blocks import TaskBlock
 from quorate.recipes.callback_checks import check_callback
 from quorate.recipes.context import TaskRunner
 from quorate.recipes.keep_alive import keep_session
-from quorate.recipes.undo import suppress_node_failed_on_exit
+from quorate.recipes.undo import abandon_session, suppress_node_failed_on_exit
 
 __all__ = ["AsyncSession"]
 
@@ -62,7 +62,7 @@ class SessionProperties:
 
 
 @final
-class AsyncSession(SessionProperties):
+class AsyncSession(SessionProperties, TaskBlock):
     """A session that owns keys and locks. They are released when it ends.
 
     It ends when it or its client is closed, or ``ttl`` seconds after the last sign of life of this process. Native
@@ -92,11 +92,10 @@ class AsyncSession(SessionProperties):
         self._keep_alive.end()
         await self._runner.run(self._core.backend.close_session(self._client_session, self._core.seconds(timeout)))
 
-    async def __aenter__(self) -> AsyncSession:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        with suppress_node_failed_on_exit(value):
+    async def _end(self, error: BaseException | None) -> None:
+        with suppress_node_failed_on_exit(error):
             await self.close()
+
+    def _abandon(self) -> None:
+        self._keep_alive.end()
+        abandon_session(self._client_session)

@@ -1,6 +1,5 @@
 import threading
 from collections.abc import Callable
-from types import TracebackType
 from typing import Any, disjoint_base, final
 
 from quorate.client.backend import ClientSession
@@ -58,13 +57,6 @@ class HeldView:
     def _held_by_caller(self) -> bool: ...
     @property
     def held(self) -> bool: ...
-
-class SafeExit:
-    def _exit(self, left: list[Any], value: BaseException | None) -> None: ...
-    def _drop(self, left: list[Any]) -> None: ...
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None, /
-    ) -> None: ...
 
 @final
 class HolderState:

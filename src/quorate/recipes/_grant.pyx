@@ -1,8 +1,8 @@
 # distutils: language = c++
 # distutils: sources = csrc/buffer.c
 # cython: auto_pickle = False
-"""The compiled parts of recipes: what a holder has (Grant), how it looks at that in less than 0.1 µs (HeldFlag, HeldView), the end
-of a `with` block (SafeExit), who holds in a thread (ThreadOwner), and the state of a sticky lock (HolderState).
+"""The compiled parts of recipes: what a holder has (Grant), how it looks at that in less than 0.1 µs (HeldFlag, HeldView), who
+holds in a thread (ThreadOwner), and the state of a sticky lock (HolderState).
 
 Nothing here relies on the GIL, sends anything or waits. How a grant is obtained is the job of permits.py.
 """
@@ -254,31 +254,6 @@ cdef class HeldView:
         if grant is None:
             return self._held_by_caller()
         return grant.is_held()
-
-
-cdef class SafeExit:
-    """The end of a `with` block that releases what the block holds even if Ctrl-C interrupts it.
-
-    Python handles signals when it enters a Python function, so an ``__exit__`` written in Python may be left before its first line.
-    This compiled one is not. If :meth:`_exit` raises, :meth:`_drop` releases the lock in the background if it is still held.
-    """
-
-    def _exit(self, left, value):
-        """Release what the block holds. ``value`` is the exception that leaves the block, or None. Append what is released to the
-        list ``left`` before anything is sent."""
-        raise NotImplementedError
-
-    def _drop(self, left):
-        """Release in the background what the block still holds. Never blocks."""
-        raise NotImplementedError
-
-    def __exit__(self, kind, value, trace):
-        cdef list left = []
-        try:
-            self._exit(left, value)
-        except BaseException:
-            self._drop(left)
-            raise
 
 
 cdef enum:

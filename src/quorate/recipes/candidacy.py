@@ -95,7 +95,7 @@ class TermHolders(PermitHolders):
 
 @final
 class Candidacy[T: HeldPermit]:
-    """The logic of a candidate, which begins at once. ``make_term`` returns the handle of a term."""
+    """The logic of a candidate. ``make_term`` returns the handle of a term."""
 
     def __init__(
         self,
@@ -129,16 +129,17 @@ class Candidacy[T: HeldPermit]:
         self._resumed = settled(None)  # pending while the candidate is suspended
         self._refusal: QuorateError | None = None  # during the pause after a refused campaign
         self._waits = Waits()
-        try:
-            caller.open(self.retire, self._patience)
-            self._background.start(self._run())
-        except BaseException:
-            self._is_closing = True  # the caller gets no handle with which to close it
-            caller.close()
-            self.wake()
-            raise
 
     # For any thread
+
+    def open(self) -> None:
+        """Begin to campaign. Call :meth:`close` after an error."""
+        try:
+            self._caller.open(self.retire, self._patience)
+            self._background.start(self._run())
+        except BaseException:
+            self._caller.close()
+            raise
 
     @property
     def term(self) -> T | None:
@@ -179,7 +180,7 @@ class Candidacy[T: HeldPermit]:
     def close(self) -> Flow[None]:
         """End the candidacy at once, and return a flow that waits for the release of its term."""
         self._is_closing = True
-        self.wake()
+        self._wake_soon()
         return self._request(lambda: self._state is State.CLOSED)
 
     def retire(self) -> Flow[None]:
@@ -209,6 +210,11 @@ class Candidacy[T: HeldPermit]:
         """Let all waiting flows check their conditions."""
         self._waits.wake()
 
+    def _wake_soon(self) -> None:
+        """Wake the flows from the background, where no Ctrl-C can leave a wait half settled."""
+        with contextlib.suppress(QuorateError):  # the client is closed, or belongs to the parent process
+            self._background.call(self.wake)
+
     def _has_ended(self) -> bool:
         return self._state is State.CLOSED or (self._state is State.KEEPING and self._is_retiring)
 
@@ -221,7 +227,7 @@ class Candidacy[T: HeldPermit]:
 
     def _request(self, is_done: Callable[[], bool]) -> Flow[None]:
         """Wait for a limited time, because the callback may be waiting for the caller, as by joining its thread."""
-        self.wake()
+        self._wake_soon()
         if self._may_wait():
             yield from self._waits.until(is_done, self._patience)
             if not is_done() and self._state in WORKING:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from types import TracebackType
 from typing import final
 
 from quorate.client.flow import Flow
 from quorate.client.keys import Key
 from quorate.errors import QuorateError, Rejected
+from quorate.recipes.blocks import TaskBlock
 from quorate.recipes.context import RecipeContext, TaskRunner
 from quorate.recipes.keep_alive import KeepAlive, keep_session
 from quorate.recipes.occupancy import occupy, vacate
@@ -70,7 +70,7 @@ class DoubleBarrierFlows:
 
 
 @final
-class AsyncDoubleBarrier:
+class AsyncDoubleBarrier(TaskBlock):
     """One of ``parties`` that start and end a piece of work together. Made by :meth:`Client.double_barrier`.
 
     Each party needs an object of its own. A context manager that enters and leaves. A party whose process fails has
@@ -131,11 +131,12 @@ class AsyncDoubleBarrier:
         await self.enter()
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        with suppress_node_failed_on_exit(value):
+    async def _end(self, error: BaseException | None) -> None:
+        with suppress_node_failed_on_exit(error):
             await self.leave()
+
+    def _abandon(self) -> None:
+        self._flows.abandon()
 
     def __repr__(self) -> str:
         return f"<DoubleBarrier {self._flows}>"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from types import TracebackType
 from typing import Any, Final, final
 
 from quorate.client.flow import Flow, Pause
@@ -13,12 +12,13 @@ from quorate.client.outcomes import KINDS, checked
 from quorate.client.rollback import HistoryMark
 from quorate.errors import Indeterminate, LockLost, NoQuorum, NotLeader, Overloaded, Rejected, SessionLost
 from quorate.recipes.acquisition import PermitHolders
+from quorate.recipes.blocks import TaskBlock
 from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.calls import TaskCaller
 from quorate.recipes.candidacy import Candidacy
 from quorate.recipes.candidates import register
 from quorate.recipes.context import RecipeContext, TaskRunner
-from quorate.recipes.handle import HeldPermit, TaskHandle
+from quorate.recipes.handle import HeldPermit, TaskAcquired
 from quorate.recipes.inspection import AsyncInspection
 from quorate.recipes.opening import opening
 from quorate.recipes.options import permit_options
@@ -102,7 +102,7 @@ class LeaderObserver:
 
 
 @final
-class AsyncTerm(HeldPermit, TaskHandle):
+class AsyncTerm(HeldPermit, TaskAcquired):
     """A term as leader. A context manager that resigns at the end.
 
     ``held`` compares the clock with a deadline. ``token`` is greater than those of all earlier terms.
@@ -132,13 +132,9 @@ class AsyncTerm(HeldPermit, TaskHandle):
         """
         await self._release(timeout)
 
-    async def __aenter__(self) -> AsyncTerm:
-        self._enter_scope()
-        return self
-
 
 @final
-class AsyncCandidate:
+class AsyncCandidate(TaskBlock):
     """A standing candidacy. A context manager, made by :meth:`Election.candidate`.
 
     It campaigns again after every loss, until it or its client is closed, or the program ends. Garbage collection does
@@ -174,13 +170,11 @@ class AsyncCandidate:
         """
         await self._runner.run(self._candidacy.close())
 
-    async def __aenter__(self) -> AsyncCandidate:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def _end(self, error: BaseException | None) -> None:
         await self.close()
+
+    def _abandon(self) -> None:
+        self._candidacy.close()
 
     def __repr__(self) -> str:
         return f"<Candidate {self._candidacy!r}>"
@@ -277,8 +271,13 @@ class AsyncElection(AsyncInspection):
         candidacy = Candidacy(
             options, runner, TaskCaller(), lambda holders: AsyncTerm(holders, runner), on_elected, on_deposed
         )
-        register(candidacy)
-        return AsyncCandidate(candidacy, runner)
+        try:
+            candidacy.open()
+            register(candidacy)
+            return AsyncCandidate(candidacy, runner)
+        except BaseException:  # the caller gets no handle with which to close it
+            candidacy.close()
+            raise
 
     async def leader(self, timeout: float | None = None) -> Leader | None:
         """Return the current :class:`Leader`, or None."""

@@ -15,6 +15,7 @@ from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow
 from quorate.client.keys import Key, Value, value_of
 from quorate.errors import QuorateError
+from quorate.recipes.blocks import TaskBlock
 from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.context import RecipeContext, TaskRunner, TaskWatchRunner
 from quorate.recipes.endless import watch_limit, within
@@ -86,7 +87,7 @@ class MembershipView:
 
 
 @final
-class AsyncMembership(MembershipView):
+class AsyncMembership(MembershipView, TaskBlock):
     """A membership of a group, made by :meth:`Group.join`. A context manager that leaves at the end."""
 
     __slots__ = ()
@@ -110,14 +111,12 @@ class AsyncMembership(MembershipView):
         """
         await self._runner.run(self._registration.update(data, weight, zone, timeout))
 
-    async def __aenter__(self) -> AsyncMembership:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        with suppress_node_failed_on_exit(value):
+    async def _end(self, error: BaseException | None) -> None:
+        with suppress_node_failed_on_exit(error):
             await self.leave()
+
+    def _abandon(self) -> None:
+        self._registration.abandon("it has left")
 
 
 class GroupChanges:
@@ -260,7 +259,7 @@ class AsyncGroup:
         except QuorateError:
             raise
         except BaseException:  # an interruption, perhaps after the end of the flow
-            registration.abandon()
+            registration.abandon("joining was interrupted")
             raise
 
     async def members(self, *, timeout: float | None = None) -> list[GroupMember]:

@@ -11,16 +11,26 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable
 from types import TracebackType
-from typing import Any, Final, NoReturn, Protocol, final
+from typing import Any, Final, NoReturn, Protocol, Self, final
 
 from quorate.client.flow import Flow
 from quorate.errors import LockLost, QuorateError, Rejected
-from quorate.recipes._grant import HeldView, SafeExit, ThreadOwner, generator_owners, thread_owner
+from quorate.recipes._blocks import SafeEntry, SafeExit
+from quorate.recipes._grant import HeldView, ThreadOwner, generator_owners, thread_owner
 from quorate.recipes.acquisition import PermitHolders, Scope
 from quorate.recipes.context import NOT_PICKLED, Notifier, TaskRunner, ThreadRunner
 from quorate.recipes.options import PermitOptions
 
-__all__ = ["CancelScope", "Handle", "HeldPermit", "Holders", "TaskHandle", "ThreadHandle"]
+__all__ = [
+    "CancelScope",
+    "Handle",
+    "HeldPermit",
+    "Holders",
+    "TaskAcquired",
+    "TaskHandle",
+    "ThreadAcquired",
+    "ThreadHandle",
+]
 
 
 class Held(Protocol):
@@ -229,6 +239,10 @@ class ThreadHandle(SafeExit, Handle):
             self._holders.abandon(block.held, owner)
 
 
+class ThreadAcquired(SafeEntry, ThreadHandle):
+    """A handle that a call has acquired and returned. A block only releases it."""
+
+
 @final
 class CancelScope:
     """The body of an ``async with`` block, canceled when its permit is lost. Made when the block is entered."""
@@ -313,7 +327,7 @@ class TaskHandle(Handle):
         self._enter_scope(owner)
         return self
 
-    def _enter_scope(self, owner: object = None) -> None:
+    def _enter_scope(self, owner: object) -> None:
         """Begin a block. ``owner`` is the current task, or None for a handle that any task may use."""
         held = self._holders.of(owner)
         if held is not None:
@@ -348,6 +362,14 @@ class TaskHandle(Handle):
             raise LockLost(f"{self._holders.label} was lost: {scope.reason}") from None
         if left is not None and left is not value:
             raise left
+
+
+class TaskAcquired(TaskHandle):
+    """A handle that a call has acquired and returned. A block only releases it, and is canceled if it is lost."""
+
+    async def __aenter__(self) -> Self:
+        self._enter_scope(None)
+        return self
 
 
 class HeldPermit(Handle):

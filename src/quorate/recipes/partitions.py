@@ -7,12 +7,12 @@ import os
 import socket
 import weakref
 from collections.abc import Callable
-from types import TracebackType
 from typing import Any, NoReturn, final
 
 from quorate.client.flow import Flow
 from quorate.client.keys import Key, Value, value_of
 from quorate.errors import InvalidArgument
+from quorate.recipes.blocks import TaskBlock
 from quorate.recipes.callback_checks import check_callback
 from quorate.recipes.calls import TaskCaller
 from quorate.recipes.context import NOT_PICKLED, RecipeContext, TaskRunner
@@ -160,7 +160,7 @@ class PartitionsView(Routes):
 
 
 @final
-class AsyncPartitions(PartitionsView):
+class AsyncPartitions(PartitionsView, TaskBlock):
     """Partitions that the members share evenly. A context manager, made by :meth:`Client.partitions`.
 
     * CONNECTED: each partition has one owner, except for the moment of its move.
@@ -236,10 +236,11 @@ class AsyncPartitions(PartitionsView):
         else:
             await self._runner.run(self._member.close())
 
-    async def __aenter__(self) -> AsyncPartitions:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def _end(self, error: BaseException | None) -> None:
         await self.close()
+
+    def _abandon(self) -> None:
+        if self._member is None:
+            self._table.close()
+        else:
+            self._member.close()

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from types import TracebackType
 from typing import Any, final
 
 from quorate.client.keys import Key, Value, value_of
+from quorate.recipes.blocks import TaskBlock
 from quorate.recipes.context import RecipeContext, TaskRunner
 from quorate.recipes.work_queue import ACKNOWLEDGED, RETURNED, Delivery, WorkQueue, values_of
 
@@ -47,7 +47,7 @@ class ItemView:
 
 
 @final
-class AsyncItem(ItemView):
+class AsyncItem(ItemView, TaskBlock):
     """An item of a queue that this consumer works on, until :meth:`ack`, :meth:`reject` or the end of its session.
 
     A context manager: the end of the block acknowledges the item, and an error returns it to the queue.
@@ -67,18 +67,14 @@ class AsyncItem(ItemView):
         """Return the item to its old place in the queue. Raises like :meth:`ack`."""
         await self._runner.run(self._delivery.finish(RETURNED, timeout))
 
-    async def __aenter__(self) -> AsyncItem:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if self._delivery.end is not None:
-            return
-        if kind is None:
-            await self.ack()
-        else:
+    async def _end(self, error: BaseException | None) -> None:
+        if error is not None:
             self._delivery.give_back()
+        elif self._delivery.end is None:
+            await self.ack()
+
+    def _abandon(self) -> None:
+        self._delivery.give_back()
 
 
 class TaskQueue:

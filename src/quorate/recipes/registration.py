@@ -133,7 +133,7 @@ class MemberRegistration:
                 self._take_back_uncertain_puts()
             raise
         if outcome.succeeded:
-            self.joined = joined or outcome.revision
+            self.client_session, self.joined = client_session, joined or outcome.revision
             return True, None
         return False, (yield from context.backend.get(self._key, False, query_seconds(context, deadline)))
 
@@ -154,7 +154,6 @@ class MemberRegistration:
 
     def _listen(self, client_session: ClientSession) -> None:
         """Watch the session of the membership."""
-        self.client_session = client_session
         self._keep_alive = self._keep_alive or KeepAlive(self.name.context, lambda: self.end is None)
         self._stop_listening.put(self.name.context.backend.on_session_event(client_session, self._session_changed))
         if self.end is not None:
@@ -226,9 +225,10 @@ class MemberRegistration:
         if self.client_session is not None:
             take_back(self.name.context, self.client_session, self._is_mine(), [commands.do_delete(self._key)])
 
-    def abandon(self) -> None:
-        """Leave without waiting, however far joining came."""
-        self.finish("joining was interrupted")
+    def abandon(self, reason: str) -> None:
+        """Leave without waiting, however far joining or leaving came."""
+        self.end = self.end or reason  # finish() does nothing if an earlier call was interrupted
+        self.finish(reason)
         self.withdraw()
 
     def leave(self, timeout: float | None) -> Flow[None]:

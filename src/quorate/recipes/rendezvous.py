@@ -107,11 +107,11 @@ class Rendezvous:
             token = new_token()
             try:
                 place = yield from take_part(state, token, client_session, deadline)
+                if place is not None:
+                    return Party(place, state.round, token, client_session)
             except BaseException:
                 self._withdraw(state, token, client_session)
                 raise
-            if place is not None:
-                return Party(place, state.round, token, client_session)
             if time.monotonic() >= deadline:
                 raise NotHappened(
                     f"{self._name}: fewer than {self.parties} parties arrived within {limit:g} s; this one has left"

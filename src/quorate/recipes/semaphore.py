@@ -9,7 +9,7 @@ from quorate.errors import InvalidArgument
 from quorate.recipes.acquisition import PermitHolders
 from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.context import RecipeContext, TaskRunner
-from quorate.recipes.handle import HeldPermit, TaskHandle
+from quorate.recipes.handle import HeldPermit, TaskAcquired
 from quorate.recipes.inspection import AsyncInspection
 from quorate.recipes.opening import opening
 from quorate.recipes.options import PermitOptions, count_of, permit_options
@@ -26,7 +26,7 @@ def _with_units(options: PermitOptions, units: int) -> PermitOptions:
 
 
 @final
-class AsyncPermits(HeldPermit, TaskHandle):
+class AsyncPermits(HeldPermit, TaskAcquired):
     """Units of a semaphore that are held. A context manager that releases them at the end."""
 
     @property
@@ -41,10 +41,6 @@ class AsyncPermits(HeldPermit, TaskHandle):
         the background.
         """
         await self._release(timeout)
-
-    async def __aenter__(self) -> AsyncPermits:
-        self._enter_scope()
-        return self
 
 
 @final

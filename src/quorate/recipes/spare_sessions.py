@@ -10,13 +10,12 @@ from typing import Final, final
 from quorate.client.backend import ClientSession
 from quorate.client.background import BackgroundLoop
 from quorate.errors import QuorateError
+from quorate.recipes.undo import abandon_session
 
 __all__ = ["SpareSessions"]
 
 IDLE_SECONDS: Final = 5.0
 """A session is closed after it was unused for this long, and at most for twice as long."""
-CLOSE_SECONDS: Final = 5.0
-"""The timeout of closing one. If that fails, the session expires."""
 
 
 @final
@@ -53,5 +52,4 @@ class SpareSessions:
             while self._idle[0][0] <= now:
                 _, client_session = self._idle.popleft()
                 if client_session.held():
-                    with contextlib.suppress(QuorateError):
-                        client_session.close(CLOSE_SECONDS)
+                    abandon_session(client_session)

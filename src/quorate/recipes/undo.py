@@ -10,12 +10,14 @@ from quorate.client.backend import Backend, ClientSession
 from quorate.client.flow import Answer, Flow, Pause
 from quorate.errors import Indeterminate, LimitExceeded, NodeFailed, NotHappened, QuorateError
 
-__all__ = ["FOREVER", "suppress_node_failed_on_exit", "undo"]
+__all__ = ["FOREVER", "abandon_session", "suppress_node_failed_on_exit", "undo"]
 
 FOREVER: Final = 1e9
 """Timeout in seconds of a command that is repeated until it is applied or its session is over."""
 RETRY_SECONDS: Final = 0.02
 RETRY_SECONDS_MAX: Final = 0.5
+CLOSE_SECONDS: Final = 5.0
+"""The timeout of closing an abandoned session. If that fails, the session expires."""
 
 
 def undo(
@@ -43,6 +45,12 @@ def undo(
         backend.background.start(_until_applied(client_session, command, answer, on_end))
     except QuorateError:
         on_end()  # the client is closed, and so is the session
+
+
+def abandon_session(client_session: ClientSession) -> None:
+    """End a session without waiting. Never raises, and a second call does no harm."""
+    with suppress(QuorateError):  # it has ended, or belongs to the parent process
+        client_session.close(CLOSE_SECONDS)
 
 
 def suppress_node_failed_on_exit(error: BaseException | None) -> AbstractContextManager[None]:

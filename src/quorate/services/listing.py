@@ -14,6 +14,7 @@ from quorate.client.keys import key_of
 from quorate.errors import QuorateError, SessionLost
 from quorate.recipes.context import RecipeContext
 from quorate.recipes.names import transact
+from quorate.recipes.undo import abandon_session
 from quorate.services.instance import Instance, encoded, prefix_of
 from quorate.store import commands
 
@@ -38,7 +39,7 @@ class Listing(Protocol):
         """Remove the record, if it may have been written."""
 
     def abandon(self) -> None:
-        """Remove the record of a client that is being closed."""
+        """Remove the record outside of a flow: the client is being closed, or the caller was interrupted."""
 
 
 @final
@@ -88,4 +89,5 @@ class KeyListing:
             yield from self._context.backend.close_session(session, self._context.seconds(timeout))
 
     def abandon(self) -> None:
-        """The client ends its sessions itself."""
+        if self._session is not None:
+            abandon_session(self._session)

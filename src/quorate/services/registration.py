@@ -14,7 +14,6 @@ import time
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from types import TracebackType
 from typing import Any, Final, final
 
 from quorate.client.flow import Flow, Pause, seconds
@@ -22,6 +21,7 @@ from quorate.engine.shutdown import is_over
 from quorate.errors import AccessDenied, QuorateError, Rejected, RequestTimeout
 from quorate.mapping.spawner import Spawner
 from quorate.mapping.wakeup import Wakeup
+from quorate.recipes.blocks import TaskBlock
 from quorate.recipes.context import TaskRunner
 from quorate.services.checks import Check, CheckMonitor
 from quorate.services.instance import DRAINING, FAILING, PASSING, Instance, instance_of
@@ -189,10 +189,14 @@ class Registrar:
 
     def end(self) -> None:
         """Stop writing, because the client is being closed."""
-        was_listed = not self.ended and self._process == os.getpid()
+        if not self.ended:
+            self.abandon()
+
+    def abandon(self) -> None:
+        """Stop writing and remove the listing, however far :meth:`start` or :meth:`close` came."""
         self.ended = True
         self._wakeup.set()
-        if was_listed:
+        if self._process == os.getpid():
             self._listing.abandon()
 
     def close(self, timeout: float | None) -> Flow[None]:
@@ -231,7 +235,7 @@ class RegistrationView:
 
 
 @final
-class AsyncRegistration(RegistrationView):
+class AsyncRegistration(RegistrationView, TaskBlock):
     """An instance of a service that this process has registered. A context manager that removes it at the end."""
 
     __slots__ = ("_runner",)
@@ -259,10 +263,8 @@ class AsyncRegistration(RegistrationView):
         """Remove the instance. A second call does nothing."""
         await self._runner.run(self._registrar.close(timeout))
 
-    async def __aenter__(self) -> AsyncRegistration:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def _end(self, error: BaseException | None) -> None:
         await self.close()
+
+    def _abandon(self) -> None:
+        self._registrar.abandon()

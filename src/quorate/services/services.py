@@ -11,7 +11,7 @@ from quorate._process.fork_delay import lazy_import
 from quorate._switches import check_switch
 from quorate.client.flow import Flow
 from quorate.client.keys import Key
-from quorate.errors import InvalidArgument, Unreachable
+from quorate.errors import InvalidArgument, QuorateError, Unreachable
 from quorate.mapping.follower import Changes, PrefixFollower, read_prefix
 from quorate.mapping.live import AsyncUpdates, Live
 from quorate.mapping.spawner import Spawner, TaskSpawner
@@ -147,17 +147,18 @@ class _Services:
             directory.apply(rows)
         return _selected(directory.all(), tag, include_unavailable=include_unavailable)
 
-    def _add_registrar(self, instance: Instance, check: Any, ttl: float) -> Registrar:
+    def _new_registrar(self, instance: Instance, check: Any, ttl: float) -> Registrar:
         checks = check if isinstance(check, (list, tuple)) else [] if check is None else [check]
         ttl = lease_of(ttl, "ttl")
         if catalog := _catalog_of(self._context):
             listing = catalog.CatalogListing(self._context, self._spawner, ttl)
         else:
             listing = KeyListing(self._context, instance, ttl)
-        registrar = Registrar(listing, self._spawner, instance, list(map(check_of, checks)), ttl)
+        return Registrar(listing, self._spawner, instance, list(map(check_of, checks)), ttl)
+
+    def _add_registrar(self, registrar: Registrar) -> None:
         self._registrars = [other for other in self._registrars if not other.ended]
         self._registrars.append(registrar)
-        return registrar
 
     def _cache_for_pick(self, service: str, strategy: str) -> _ServiceCache | None:
         """Validate the strategy, and return the service's local copy if there is one."""
@@ -218,9 +219,16 @@ class AsyncServices(_Services):
         - ``ttl``: seconds without a heartbeat after which the instance disappears.
         """
         instance = instance_of(name, address, port, tags, metadata or {}, weight)
-        registrar = self._add_registrar(instance, check, ttl)
-        await self._runner.run(registrar.start(timeout))
-        return AsyncRegistration(registrar, self._runner)
+        registrar = self._new_registrar(instance, check, ttl)
+        try:
+            self._add_registrar(registrar)
+            await self._runner.run(registrar.start(timeout))
+            return AsyncRegistration(registrar, self._runner)
+        except QuorateError:
+            raise
+        except BaseException:  # an interruption, perhaps after the end of the flow
+            registrar.abandon()
+            raise
 
     async def discover(
         self,

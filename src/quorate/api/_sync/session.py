@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from types import TracebackType
 from typing import Any, final
 
 from quorate.api.core import Core
 from quorate.api.session import SessionProperties
 from quorate.client.backend import ClientSession
+from quorate.recipes.blocks import ThreadBlock
 from quorate.recipes.callback_checks import check_callback
 from quorate.recipes.context import ThreadRunner
 from quorate.recipes.keep_alive import keep_session
-from quorate.recipes.undo import suppress_node_failed_on_exit
+from quorate.recipes.undo import abandon_session, suppress_node_failed_on_exit
 
 __all__ = ["Session"]
 
 
 @final
-class Session(SessionProperties):
+class Session(SessionProperties, ThreadBlock):
     """A session that owns keys and locks. They are released when it ends.
 
     It ends when it or its client is closed, or ``ttl`` seconds after the last sign of life of this process. Native
@@ -48,11 +48,10 @@ class Session(SessionProperties):
         self._keep_alive.end()
         self._runner.run(self._core.backend.close_session(self._client_session, self._core.seconds(timeout)))
 
-    def __enter__(self) -> Session:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        with suppress_node_failed_on_exit(value):
+    def _end(self, error: BaseException | None) -> None:
+        with suppress_node_failed_on_exit(error):
             self.close()
+
+    def _abandon(self) -> None:
+        self._keep_alive.end()
+        abandon_session(self._client_session)

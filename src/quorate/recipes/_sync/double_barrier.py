@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from types import TracebackType
 from typing import final
 
 from quorate.client.keys import Key
 from quorate.errors import QuorateError
+from quorate.recipes.blocks import ThreadBlock
 from quorate.recipes.context import RecipeContext, ThreadRunner
 from quorate.recipes.double_barrier import DoubleBarrierFlows
 from quorate.recipes.undo import suppress_node_failed_on_exit
@@ -15,7 +15,7 @@ __all__ = ["DoubleBarrier"]
 
 
 @final
-class DoubleBarrier:
+class DoubleBarrier(ThreadBlock):
     """One of ``parties`` that start and end a piece of work together. Made by :meth:`Client.double_barrier`.
 
     Each party needs an object of its own. A context manager that enters and leaves. A party whose process fails has
@@ -74,11 +74,12 @@ class DoubleBarrier:
         self.enter()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        with suppress_node_failed_on_exit(value):
+    def _end(self, error: BaseException | None) -> None:
+        with suppress_node_failed_on_exit(error):
             self.leave()
+
+    def _abandon(self) -> None:
+        self._flows.abandon()
 
     def __repr__(self) -> str:
         return f"<DoubleBarrier {self._flows}>"

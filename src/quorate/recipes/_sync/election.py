@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from types import TracebackType
 from typing import Any, final
 
 from quorate.client.keys import Key, Value, value_of
 from quorate.recipes._sync.inspection import Inspection
 from quorate.recipes.acquisition import PermitHolders
+from quorate.recipes.blocks import ThreadBlock
 from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.calls import ThreadCaller
 from quorate.recipes.candidacy import Candidacy
 from quorate.recipes.candidates import register
 from quorate.recipes.context import RecipeContext, ThreadRunner
 from quorate.recipes.election import Leader, LeaderObserver, current_leader, proclaim
-from quorate.recipes.handle import HeldPermit, ThreadHandle
+from quorate.recipes.handle import HeldPermit, ThreadAcquired
 from quorate.recipes.options import permit_options
 from quorate.store.views import PermitKind
 
@@ -24,7 +24,7 @@ __all__ = ["Candidate", "Election", "Observation", "Term"]
 
 
 @final
-class Term(HeldPermit, ThreadHandle):
+class Term(HeldPermit, ThreadAcquired):
     """A term as leader. A context manager that resigns at the end.
 
     ``held`` compares the clock with a deadline. ``token`` is greater than those of all earlier terms.
@@ -52,12 +52,9 @@ class Term(HeldPermit, ThreadHandle):
         """
         self._release(timeout)
 
-    def __enter__(self) -> Term:
-        return self
-
 
 @final
-class Candidate:
+class Candidate(ThreadBlock):
     """A standing candidacy. A context manager, made by :meth:`Election.candidate`.
 
     It campaigns again after every loss, until it or its client is closed, or the program ends. Garbage collection does
@@ -93,13 +90,11 @@ class Candidate:
         """
         self._runner.run(self._candidacy.close())
 
-    def __enter__(self) -> Candidate:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def _end(self, error: BaseException | None) -> None:
         self.close()
+
+    def _abandon(self) -> None:
+        self._candidacy.close()
 
     def __repr__(self) -> str:
         return f"<Candidate {self._candidacy!r}>"
@@ -193,8 +188,13 @@ class Election(Inspection):
         candidacy = Candidacy(
             options, runner, ThreadCaller(), lambda holders: Term(holders, runner), on_elected, on_deposed
         )
-        register(candidacy)
-        return Candidate(candidacy, runner)
+        try:
+            candidacy.open()
+            register(candidacy)
+            return Candidate(candidacy, runner)
+        except BaseException:  # the caller gets no handle with which to close it
+            candidacy.close()
+            raise
 
     def leader(self, timeout: float | None = None) -> Leader | None:
         """Return the current :class:`Leader`, or None."""

@@ -10,6 +10,7 @@ from typing import Any, final
 from quorate._switches import check_switch
 from quorate.client.keys import Key, Value, value_of
 from quorate.errors import QuorateError
+from quorate.recipes.blocks import ThreadBlock
 from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.context import RecipeContext, ThreadRunner, ThreadWatchRunner
 from quorate.recipes.endless import watch_limit, within
@@ -24,7 +25,7 @@ __all__ = ["Group", "GroupWatch", "Membership"]
 
 
 @final
-class Membership(MembershipView):
+class Membership(MembershipView, ThreadBlock):
     """A membership of a group, made by :meth:`Group.join`. A context manager that leaves at the end."""
 
     __slots__ = ()
@@ -48,14 +49,12 @@ class Membership(MembershipView):
         """
         self._runner.run(self._registration.update(data, weight, zone, timeout))
 
-    def __enter__(self) -> Membership:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        with suppress_node_failed_on_exit(value):
+    def _end(self, error: BaseException | None) -> None:
+        with suppress_node_failed_on_exit(error):
             self.leave()
+
+    def _abandon(self) -> None:
+        self._registration.abandon("it has left")
 
 
 @final
@@ -166,7 +165,7 @@ class Group:
         except QuorateError:
             raise
         except BaseException:  # an interruption, perhaps after the end of the flow
-            registration.abandon()
+            registration.abandon("joining was interrupted")
             raise
 
     def members(self, *, timeout: float | None = None) -> list[GroupMember]:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from types import TracebackType
 from typing import Any, final
 
 from quorate.client.keys import Key, Value, value_of
 from quorate.errors import InvalidArgument
+from quorate.recipes.blocks import ThreadBlock
 from quorate.recipes.callback_checks import check_callback
 from quorate.recipes.calls import ThreadCaller
 from quorate.recipes.context import RecipeContext, ThreadRunner
@@ -42,7 +42,7 @@ class Partition(PartitionView):
 
 
 @final
-class Partitions(PartitionsView):
+class Partitions(PartitionsView, ThreadBlock):
     """Partitions that the members share evenly. A context manager, made by :meth:`Client.partitions`.
 
     * CONNECTED: each partition has one owner, except for the moment of its move.
@@ -118,10 +118,11 @@ class Partitions(PartitionsView):
         else:
             self._runner.run(self._member.close())
 
-    def __enter__(self) -> Partitions:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def _end(self, error: BaseException | None) -> None:
         self.close()
+
+    def _abandon(self) -> None:
+        if self._member is None:
+            self._table.close()
+        else:
+            self._member.close()

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from types import TracebackType
 from typing import final
 
 from quorate.client.keys import Key, Value, value_of
+from quorate.recipes.blocks import ThreadBlock
 from quorate.recipes.context import RecipeContext, ThreadRunner
 from quorate.recipes.queue import ItemView, ThreadQueue
 from quorate.recipes.work_queue import ACKNOWLEDGED, RETURNED, Delivery, WorkQueue, values_of
@@ -15,7 +15,7 @@ __all__ = ["Item", "Queue"]
 
 
 @final
-class Item(ItemView):
+class Item(ItemView, ThreadBlock):
     """An item of a queue that this consumer works on, until :meth:`ack`, :meth:`reject` or the end of its session.
 
     A context manager: the end of the block acknowledges the item, and an error returns it to the queue.
@@ -35,18 +35,14 @@ class Item(ItemView):
         """Return the item to its old place in the queue. Raises like :meth:`ack`."""
         self._runner.run(self._delivery.finish(RETURNED, timeout))
 
-    def __enter__(self) -> Item:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if self._delivery.end is not None:
-            return
-        if kind is None:
-            self.ack()
-        else:
+    def _end(self, error: BaseException | None) -> None:
+        if error is not None:
             self._delivery.give_back()
+        elif self._delivery.end is None:
+            self.ack()
+
+    def _abandon(self) -> None:
+        self._delivery.give_back()
 
 
 @final

@@ -9,7 +9,7 @@ from quorate.recipes._sync.inspection import Inspection
 from quorate.recipes.acquisition import PermitHolders
 from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.context import RecipeContext, ThreadRunner
-from quorate.recipes.handle import HeldPermit, ThreadHandle
+from quorate.recipes.handle import HeldPermit, ThreadAcquired
 from quorate.recipes.options import count_of, permit_options
 from quorate.recipes.semaphore import _with_units
 from quorate.store.views import PermitKind
@@ -18,7 +18,7 @@ __all__ = ["Permits", "Semaphore"]
 
 
 @final
-class Permits(HeldPermit, ThreadHandle):
+class Permits(HeldPermit, ThreadAcquired):
     """Units of a semaphore that are held. A context manager that releases them at the end."""
 
     @property
@@ -33,9 +33,6 @@ class Permits(HeldPermit, ThreadHandle):
         the background.
         """
         self._release(timeout)
-
-    def __enter__(self) -> Permits:
-        return self
 
 
 @final

@@ -21,7 +21,6 @@ from typing import Final, final
 
 from quorate.backends.reply import Reply, settled
 from quorate.backends.service import KeyReserved
-from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow
 from quorate.engine.shutdown import is_over
 from quorate.errors import NodeFailed, NotHappened, QuorateError, Rejected
@@ -32,6 +31,7 @@ from quorate.recipes.occupancy import vacate
 from quorate.recipes.partitioning.incarnation import Incarnation
 from quorate.recipes.partitioning.table import Table, encode_member
 from quorate.recipes.partitioning.tenure import MemberOptions, Tenure
+from quorate.recipes.undo import abandon_session
 from quorate.recipes.waits import Waits
 from quorate.store import commands
 
@@ -93,7 +93,7 @@ class Member:
         except BaseException:
             self._is_closing = True
             if self._incarnation is not None:
-                self._abandon(self._incarnation.session)
+                abandon_session(self._incarnation.session)
             self._finish()
             raise
         yield from self._waits.until(lambda: self._is_settled or self._lasting_error() or self.closed.done, limit)
@@ -175,20 +175,15 @@ class Member:
                         )
                         return self._incarnation
             except BaseException:
-                self._abandon(session)
+                abandon_session(session)
                 raise
-            self._abandon(session)
+            abandon_session(session)
             if time.monotonic() >= deadline:
                 raise Rejected(
                     f"another process is {self._label}, and has not left within {patience:g} s; give each process its "
                     "own member name, or omit the name"
                 )
             yield from self._waits.until(self._must_leave, RETRY_SECONDS)
-
-    def _abandon(self, session: ClientSession) -> None:
-        """End a session without waiting."""
-        with contextlib.suppress(QuorateError):
-            session.close(self._table.context.timeout)
 
     # In the background of the client
 
@@ -242,7 +237,7 @@ class Member:
             stop_listening()
             self._table.disown(session.session)
             if session.state == "open":
-                self._abandon(session)
+                abandon_session(session)
             vacate(self.backend, session)
             self._incarnation = None
             self._waits.wake()

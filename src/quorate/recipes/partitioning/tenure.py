@@ -137,10 +137,8 @@ class Tenure:
         return self._is_stopping or not self._session.held()
 
     def stop(self) -> None:
-        """Ask the function to return. :meth:`advance` has to follow."""
-        if not self._is_stopping:
-            self._is_stopping = True
-            self.waits.wake()
+        """Ask the function to return. :meth:`advance` has to follow, and wakes it where no Ctrl-C can interrupt."""
+        self._is_stopping = True
 
     def revoke(self, reason: str) -> None:
         """End the ownership at once, and cancel the function. :meth:`advance` has to follow."""
@@ -217,7 +215,9 @@ class Tenure:
                     self._enter(State.RESTING)
                 else:
                     self._pause()
-        elif call is None or call.ended.done:
+            return
+        self.waits.wake()
+        if call is None or call.ended.done:
             self._finish()
         elif not self.held():
             self._cancel("its lease was lost")

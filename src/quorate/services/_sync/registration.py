@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from types import TracebackType
 from typing import Any, final
 
+from quorate.recipes.blocks import ThreadBlock
 from quorate.recipes.context import ThreadRunner
 from quorate.services.registration import Registrar, RegistrationView
 
@@ -13,7 +13,7 @@ __all__ = ["Registration"]
 
 
 @final
-class Registration(RegistrationView):
+class Registration(RegistrationView, ThreadBlock):
     """An instance of a service that this process has registered. A context manager that removes it at the end."""
 
     __slots__ = ("_runner",)
@@ -41,10 +41,8 @@ class Registration(RegistrationView):
         """Remove the instance. A second call does nothing."""
         self._runner.run(self._registrar.close(timeout))
 
-    def __enter__(self) -> Registration:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def _end(self, error: BaseException | None) -> None:
         self.close()
+
+    def _abandon(self) -> None:
+        self._registrar.abandon()

@@ -7,6 +7,7 @@ from typing import Any, final
 
 from quorate._switches import check_switch
 from quorate.client.keys import Key
+from quorate.errors import QuorateError
 from quorate.mapping._sync.live import Updates
 from quorate.mapping.spawner import ThreadSpawner
 from quorate.recipes.context import RecipeContext, ThreadRunner
@@ -57,9 +58,16 @@ class Services(_Services):
         - ``ttl``: seconds without a heartbeat after which the instance disappears.
         """
         instance = instance_of(name, address, port, tags, metadata or {}, weight)
-        registrar = self._add_registrar(instance, check, ttl)
-        self._runner.run(registrar.start(timeout))
-        return Registration(registrar, self._runner)
+        registrar = self._new_registrar(instance, check, ttl)
+        try:
+            self._add_registrar(registrar)
+            self._runner.run(registrar.start(timeout))
+            return Registration(registrar, self._runner)
+        except QuorateError:
+            raise
+        except BaseException:  # an interruption, perhaps after the end of the flow
+            registrar.abandon()
+            raise
 
     def discover(
         self,
