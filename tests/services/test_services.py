@@ -20,7 +20,9 @@ import quorate.aio
 from api.faces import url_of
 from node.clusters import until
 from quorate import InvalidArgument, Rejected, Unreachable
+from quorate.backends.service import NoSpace
 from quorate.services import CallCheck, Check, HTTPCheck, TCPCheck, TTLCheck
+from quorate.services.listing import KeyListing
 from quorate.testing import ProcessCluster
 
 PATIENCE = 30.0
@@ -401,3 +403,19 @@ def test_text_that_would_change_is_refused(client: Any, details: dict[str, Any])
         client.services.register("api", "127.0.0.1", 8000, **details)
     with client.services.register("api", "127.0.0.1", 8000) as registration, pytest.raises(InvalidArgument):
         registration.update(**details)
+
+
+@pytest.mark.native
+def test_instance_outlasts_a_full_service(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    write, refusals = KeyListing.write, [NoSpace("the database is full")]
+
+    def refuse_once(listing: KeyListing, *arguments: Any) -> Any:
+        if refusals:
+            raise refusals.pop()
+        return write(listing, *arguments)
+
+    with client.services.register("api", "127.0.0.1", 8000) as registration:
+        monkeypatch.setattr(KeyListing, "write", refuse_once)
+        registration.update(tags=["v2"], timeout=PATIENCE)
+        assert not refusals
+        assert addresses(client.services.discover("api", tag="v2")) == ["127.0.0.1:8000"]

@@ -16,6 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, final
 
+from quorate.backends.service import NoSpace
 from quorate.client.flow import Flow, Pause, seconds
 from quorate.engine.shutdown import is_over
 from quorate.errors import AccessDenied, QuorateError, Rejected, RequestTimeout
@@ -98,7 +99,7 @@ class Registrar:
                     logged_error = None
                 next_at = min(next_at, max(self._listing.due_at(), time.monotonic() + RENEW_SECONDS_MIN))
             except QuorateError as error:
-                if isinstance(error, Rejected) and not isinstance(error, AccessDenied):
+                if isinstance(error, Rejected) and not isinstance(error, (AccessDenied, NoSpace)):
                     self.ended = True  # the client is closed
                     self._listing.abandon()
                     break
