@@ -1,6 +1,6 @@
 """Interrupts a `with` block at each point where Python handles a signal, and checks that the cluster keeps nothing.
 
-Run it with the name of one of the ``BLOCKS`` and with ``QUORATE_URL``. It prints the number of points.
+Run it with one of the ``CASES`` and with ``QUORATE_URL``. It prints the number of points.
 """
 
 import _thread
@@ -14,6 +14,10 @@ import quorate
 from quorate.client.flow import run
 
 PATIENCE_SECONDS = 30.0
+
+
+class BodyError(Exception):
+    """An ordinary error in the body of a block."""
 
 
 class NextSignal:
@@ -44,8 +48,8 @@ def interrupt(point, make, body):
         with make() as handle:
             body(handle)
         is_armed = False
-    except KeyboardInterrupt:
-        pass
+    except KeyboardInterrupt, BodyError:
+        is_armed = False
     gc.enable()
     return place
 
@@ -95,8 +99,16 @@ BLOCKS = {
 }
 """For each kind of block: what it enters, and what finds its remains in a namespace."""
 
+CASES = [
+    *((kind, "pass") for kind in BLOCKS),
+    *((kind, "raise") for kind in ("lock", "election", "group", "item", "service", "session")),
+    ("lock", "release"), ("election", "resign"), ("candidate", "close"), ("group", "leave"), ("item", "ack"),
+    ("item", "reject"), ("partitions", "close"), ("service", "close"), ("session", "close"),
+]  # fmt: skip
+"""A kind of block, and how its body ends: it passes, raises, or lets go with this method."""
 
-def interrupt_block(client, kind, point):
+
+def interrupt_block(client, kind, ending, point):
     make, _ = BLOCKS[kind]
 
     def body(handle):
@@ -104,6 +116,11 @@ def interrupt_block(client, kind, point):
             handle.wait()
         elif kind == "session":
             client.put("x", b"", session=handle)
+        if ending == "raise":
+            raise BodyError
+        if ending != "pass":
+            getattr(handle, ending)()
+            raise BodyError  # otherwise the end of a lock's block raises Rejected
 
     if kind == "item":
         client.queue("x").put(b"work")
@@ -118,14 +135,14 @@ def wait_until_nothing_remains(client, kind, place):
         time.sleep(0.002)
 
 
-def main(kind):
+def main(kind, ending):
     interrupted = []
     with quorate.connect(timeout=60.0) as client:
         # A whole block starts the client's threads. tests/client/test_interrupted_starts.py interrupts that.
-        interrupt_block(client.namespace("whole/"), kind, -1)
+        interrupt_block(client.namespace("whole/"), kind, ending, -1)
         for point in itertools.count(1):
             namespace = client.namespace(f"{point}/")
-            if (place := interrupt_block(namespace, kind, point)) is None:
+            if (place := interrupt_block(namespace, kind, ending, point)) is None:
                 break
             interrupted.append((namespace, place))
             wait_until_nothing_remains(namespace, kind, place)
@@ -135,4 +152,4 @@ def main(kind):
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(*sys.argv[1:])

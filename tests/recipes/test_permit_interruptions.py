@@ -110,11 +110,11 @@ def test_interrupted_calls_leave_no_holder_or_waiter(one_node: quorate.Node, rec
     assert counts["interrupted"] == 60
 
 
-@pytest.mark.parametrize("kind", interrupt_each_point.BLOCKS)
-def test_an_interruption_at_each_point_of_a_block_leaves_nothing(one_node: quorate.Node, kind: str) -> None:
-    url = f"{url_of(one_node)}/each-point-{kind}/"
+@pytest.mark.parametrize(("kind", "ending"), interrupt_each_point.CASES)
+def test_an_interruption_at_each_point_leaves_nothing(one_node: quorate.Node, kind: str, ending: str) -> None:
+    url = f"{url_of(one_node)}/each-point-{kind}-{ending}/"
     done = subprocess.run(
-        [sys.executable, interrupt_each_point.__file__, kind],
+        [sys.executable, interrupt_each_point.__file__, kind, ending],
         env={**os.environ, "QUORATE_URL": url}, capture_output=True, text=True, timeout=550, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import gc
 import random
 import threading
@@ -463,3 +464,29 @@ def test_burst_costs_the_node_few_requests_per_item(one_node: quorate.Node, monk
             return requests
 
     assert asyncio.run(body()) <= 15 * count
+
+
+def test_item_claims_no_return_after_an_interrupted_ack(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    transact = work_queue.transact
+
+    def lose_answer(*arguments: Any) -> Any:
+        yield from transact(*arguments)
+        raise InterruptedError
+
+    jobs = client.queue("jobs")
+    jobs.put(b"work")
+    item = jobs.get()
+    monkeypatch.setattr(work_queue, "transact", lose_answer)
+    with pytest.raises(InterruptedError), item:
+        pass
+    assert jobs.size() == 0
+    with pytest.raises(Rejected, match="acknowledged or returned before"):
+        item.ack()
+
+
+def test_item_cannot_be_copied(one_node: quorate.Node) -> None:
+    with quorate.connect(f"{url_of(one_node)}/copied/") as client:
+        jobs = client.queue("jobs")
+        jobs.put(b"work")
+        with jobs.get() as item, pytest.raises(TypeError, match="cannot pickle a Quorate client, or a lock"):
+            copy.copy(item)

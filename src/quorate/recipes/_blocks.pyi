@@ -11,7 +11,7 @@ class SafeExit:
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None, /
     ) -> None: ...
 
-class ThreadBlock(SafeEntry):
+class SafeBlock(SafeEntry):
     def __exit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None, /
     ) -> None: ...

@@ -37,8 +37,8 @@ cdef class SafeExit:
             raise
 
 
-cdef class ThreadBlock(SafeEntry):
-    """A handle that holds one thing from its creation to the end of a block. See :class:`~quorate.recipes.blocks.TaskBlock`."""
+cdef class SafeBlock(SafeEntry):
+    """Both ends of a block for :class:`~quorate.recipes.blocks.ThreadBlock`."""
 
     def __exit__(self, kind, value, trace):
         try:

@@ -235,14 +235,14 @@ class MemberRegistration:
         """Leave the group. After an error too, this is not a member any more."""
         context = self.name.context
         limit = context.seconds(timeout)
-        if not self.finish("it has left") or self.client_session is None:
-            return
         try:
+            if not self.finish("it has left") or self.client_session is None:
+                return
             yield from transact(context, self._is_mine(), [commands.do_delete(self._key)], limit, self.client_session)
         except SessionLost:
             pass  # the key was deleted with the session
         except BaseException:
-            self.withdraw()
+            self.abandon("it has left")
             raise
 
     def update(self, data: Any, weight: Any, zone: Any, timeout: float | None) -> Flow[None]:

@@ -120,8 +120,9 @@ class Delivery:
     def give_back(self) -> None:
         """Return the item to the queue without waiting, unless the delivery has ended."""
         if self.end is None:
-            self._ended(RETURNED)
+            end = self._request(RETURNED)
             _release_claim(self.name, self.client_session, self.id, self.token)
+            self._ended(end)  # last, so that a call after an interruption releases the claim
 
     def finish(self, end: str, timeout: float | None) -> Flow[None]:
         """End the delivery: ``end`` is ACKNOWLEDGED or RETURNED."""
@@ -133,7 +134,7 @@ class Delivery:
         context = self.name.context
         is_mine = [commands.compare(self.claim, "value", "==", self.token)]
         before = self.possible_end
-        self.possible_end = end if before in (None, end) else f"{ACKNOWLEDGED} or {RETURNED}"
+        self._request(end)
         try:
             outcome = yield from transact(context, is_mine, then, context.seconds(timeout), self.client_session)
         except SessionLost:
@@ -147,6 +148,11 @@ class Delivery:
             return
         self._ended(before or "taken away by hand")
         raise Rejected(f"the item was {self.end} before")
+
+    def _request(self, end: str) -> str:
+        """Note that this end is about to be requested, and return how the delivery may have ended by then."""
+        self.possible_end = end if self.possible_end in (None, end) else f"{ACKNOWLEDGED} or {RETURNED}"
+        return self.possible_end
 
     def _ended(self, end: str) -> None:
         self.end = end

@@ -204,12 +204,15 @@ class Registrar:
         """Remove the listing. Does nothing in a forked child."""
         if self.ended or self._process != os.getpid():
             return
-        self.ended = True
-        self._wakeup.set()
         try:
+            self.ended = True
+            self._wakeup.set()
             yield from self._listing.remove(timeout)
         except QuorateError as error:
             _log.warning("cannot deregister %s, so it will expire within %g s: %s", self.instance, self._ttl, error)
+        except BaseException:
+            self.abandon()
+            raise
 
 
 class RegistrationView:
