@@ -117,6 +117,33 @@ def test_client_works_again_after_the_shortage(state: str) -> None:
         check_recovery(f"quorate://{node.address}", state)
 
 
+SHORTAGE_DURING_START = """
+import errno, gc, os, socket, sys
+import quorate
+
+def refuse_once(*arguments):
+    socket.socketpair = socketpair
+    raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+failures = []
+sys.unraisablehook = failures.append
+with quorate.connect(sys.argv[1], timeout=60) as client:
+    socketpair, socket.socketpair = socket.socketpair, refuse_once
+    with client.election("election").candidate() as candidate:  # it campaigns in the client's event loop
+        assert candidate.wait().held
+gc.collect()
+assert socket.socketpair is socketpair
+assert not failures, failures
+"""
+
+
+def test_shortage_during_the_start_of_an_event_loop_prints_no_traceback() -> None:
+    with quorate.Node("a", listen="127.0.0.1:0", durability="memory") as node:
+        node.wait_ready()
+        command = [sys.executable, "-c", SHORTAGE_DURING_START, f"quorate://{node.address}"]
+        subprocess.run(command, timeout=200, check=True)
+
+
 def test_node_keeps_running_without_free_descriptors(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", PROGRAM, tmp_path / "data"], timeout=120, check=True)
     with quorate.Node("a", data_dir=tmp_path / "data") as node, node.client() as client:

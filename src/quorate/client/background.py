@@ -13,6 +13,7 @@ import itertools
 import logging
 import math
 import os
+import selectors
 import threading
 import time
 import weakref
@@ -24,7 +25,7 @@ from quorate._process.inherited import DaemonThread, rest_if_forked
 from quorate.client import flow
 from quorate.client.flow import Flow
 from quorate.client.runner import AsyncRunner
-from quorate.client.thread_loops import create_when_possible
+from quorate.client.thread_loops import SelectorLoop, create_when_possible
 from quorate.engine.slot import Slot
 from quorate.errors import NodeFailed, NotHappened, QuorateError, Rejected
 
@@ -190,7 +191,7 @@ class BackgroundLoop:
     def _work(self) -> None:
         if not self._runs.take():
             return
-        loop = create_when_possible(asyncio.new_event_loop)
+        loop = create_when_possible(lambda: SelectorLoop(selectors.DefaultSelector()))
         self._thread = threading.current_thread()
         self._loop = loop
         # Callers that saw no loop have appended their call before. close() either sees the loop, or is seen here.

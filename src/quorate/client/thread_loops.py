@@ -11,7 +11,6 @@ import asyncio
 import logging
 import os
 import selectors
-import socket
 import sys
 import time
 from collections.abc import Callable
@@ -20,7 +19,7 @@ from typing import Any, Final, final
 from quorate._process.inherited import occupy_standard_descriptors
 from quorate.client.greenlets import is_patched
 
-__all__ = ["SHORTAGE_SECONDS", "create_when_possible", "new_event_loop", "run_forever"]
+__all__ = ["SHORTAGE_SECONDS", "SelectorLoop", "create_when_possible", "new_event_loop", "run_forever"]
 
 SHORTAGE_SECONDS: Final = 0.05
 """The pause between two attempts while the process has no free descriptors."""
@@ -30,14 +29,23 @@ _log = logging.getLogger("quorate.client")
 type _Running = tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None]
 
 
-def create_when_possible(create: Callable[[], asyncio.AbstractEventLoop]) -> asyncio.AbstractEventLoop:
+class SelectorLoop(asyncio.SelectorEventLoop):
+    """A loop that leaves nothing behind if it gets only some of its descriptors."""
+
+    def __init__(self, selector: selectors.BaseSelector) -> None:
+        try:
+            super().__init__(selector)
+        except OSError:
+            selector.close()
+            asyncio.BaseEventLoop.close(self)  # otherwise its finalizer tries to close it, and prints a traceback
+            raise
+
+
+def create_when_possible(create: Callable[[], SelectorLoop]) -> asyncio.AbstractEventLoop:
     """Wait until the process has the descriptors for a loop, and create it. For threads that must not end."""
     has_warned = False
     while True:
         try:
-            # A loop needs three. If it gets only some, it prints a traceback when it is collected.
-            with socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX):
-                pass
             return create()
         except OSError as error:
             if not has_warned:
@@ -63,7 +71,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
         return events
 
     selector.select = select_in_parent  # type: ignore[method-assign]
-    return asyncio.SelectorEventLoop(selector)
+    return SelectorLoop(selector)
 
 
 def run_forever(loop: asyncio.AbstractEventLoop) -> None:

@@ -16,7 +16,7 @@ from typing import Any, final
 
 from quorate._process.inherited import DaemonThread, block_sigpipe
 from quorate.backends.reply import Reply
-from quorate.client.thread_loops import create_when_possible
+from quorate.client.thread_loops import SelectorLoop, create_when_possible
 from quorate.engine.slot import Slot
 from quorate.errors import ConnectionLost, Rejected
 
@@ -53,7 +53,7 @@ def _native_selector() -> selectors.BaseSelector:
     return kind()
 
 
-class _Loop(asyncio.SelectorEventLoop):
+class _Loop(SelectorLoop):
     """Looks names up without an executor, whose threads would keep the program from exiting."""
 
     async def getaddrinfo(
