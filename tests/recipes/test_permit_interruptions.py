@@ -1,13 +1,16 @@
-"""Ctrl-C and cancellations leave nothing behind: at random points with a rival, and at each point of every block."""
+"""Ctrl-C and cancellations leave nothing behind: at random points with a rival, and at each point of a block."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import itertools
 import json
 import os
 import random
 import subprocess
 import sys
+import types
 from collections.abc import Callable
 from typing import Any
 
@@ -180,3 +183,61 @@ def test_cancelled_tasks_leave_no_holder_or_waiter(one_node: quorate.Node, recip
     asyncio.run(asyncio.wait_for(main(), 120))
     assert sum(ends.values()) == 150
     assert ends["cancelled"] > 0
+
+
+@types.coroutine
+def cancel_at(wait: int, coroutine: Any) -> Any:
+    """Run a coroutine, and cancel its task at the wait with this number."""
+    error = None
+    for count in itertools.count(1):
+        try:
+            future = coroutine.send(None) if error is None else coroutine.throw(error)
+        except StopIteration:
+            return
+        if count == wait:
+            asyncio.current_task().cancel()
+        try:
+            error = yield future
+        except BaseException as thrown:
+            error = thrown
+
+
+@pytest.mark.parametrize("kind", ["candidate", "group", "item", "double_barrier", "partitions", "service", "session"])
+def test_a_cancellation_at_each_wait_leaves_nothing(one_node: quorate.Node, kind: str) -> None:
+    url = f"{url_of(one_node)}/each-wait-{kind}/"
+    make, _ = interrupt_each_point.BLOCKS[kind]
+
+    async def consume(partition: Any) -> None:
+        await partition.wait()
+
+    async def use(client: quorate.aio.Client) -> None:
+        block = client.partitions("x", 1, consume) if kind == "partitions" else make(client)
+        async with await block if kind == "item" else block as handle:
+            if kind == "candidate":
+                await handle.wait()
+            elif kind == "session":
+                await client.put("x", b"", session=handle)
+            await asyncio.sleep(0)
+
+    async def is_canceled(client: quorate.aio.Client, wait: int) -> bool:
+        async def run() -> None:
+            await cancel_at(wait, use(client))
+
+        if kind == "item":
+            await client.queue("x").put(b"work")
+        task = asyncio.create_task(run())
+        with contextlib.suppress(asyncio.CancelledError):
+            await task
+        return task.cancelled()
+
+    async def main(observer: quorate.Client) -> int:
+        async with quorate.aio.connect(url, timeout=60) as client:
+            wait = 1
+            while await is_canceled(client.namespace(f"{wait}/"), wait):
+                check = interrupt_each_point.wait_until_nothing_remains
+                await asyncio.to_thread(check, observer.namespace(f"{wait}/"), kind, f"wait {wait}")
+                wait += 1
+            return wait - 1
+
+    with quorate.connect(url, timeout=60) as observer:
+        assert asyncio.run(main(observer)) > 0
