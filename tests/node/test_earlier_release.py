@@ -89,6 +89,7 @@ def test_node_can_be_rolled_back_until_an_increment_or_a_condition_needs_version
         cluster.verify()
         cluster.stop("c")
         cluster.start("c")
+        cluster.settle("abc")  # on a busy machine, even its hello can come after the write
         with quorate.connect(cluster.url, timeout=PATIENCE) as client:
             assert [bool(write()) for write in use(client)] == [False, True, True]
         until(lambda: all(status["store"]["version"] == 7 for status in cluster.statuses("abc")))

@@ -1,6 +1,7 @@
 """Keys that expire, as clients of real nodes see them. test_earlier_release.py has clusters with older members."""
 
 import asyncio
+import contextlib
 import math
 import time
 
@@ -9,7 +10,8 @@ import pytest
 import quorate
 import quorate.aio
 from cli.running import PATIENCE, invoke
-from node.clusters import Cluster, until
+from node.clusters import Cluster, free_sockets, until
+from node.fake_member import FakeMember
 from quorate import op
 from quorate.errors import Unsupported
 from quorate.store.views import EventKind
@@ -203,6 +205,32 @@ def test_first_use_of_version_7_is_refused_while_a_member_is_down():
                         future.result()
                 assert client.get("counter").value == b"1"
         assert versions(cluster) == {5}
+
+
+@pytest.mark.parametrize("through", ["leader", "follower"])
+def test_first_use_waits_for_a_member_that_has_just_started(through):
+    """The member says hello and nothing else, again and again, as if only its own packets arrived."""
+    with upgraded() as cluster, contextlib.ExitStack() as stack:
+        down, follower = followers(cluster)
+        down.stop()
+        client = stack.enter_context(connect(follower if through == "follower" else cluster.leader()))
+        client.put("counter", b"1", ttl=60)
+        with pytest.raises(Unsupported):
+            client.increment("counter")
+        fakes = [stack.enter_context(FakeMember(node, down.id, *free_sockets(1))) for node in cluster.running]
+
+        def say_hello():
+            for fake in fakes:
+                with fake.connect() as connection:
+                    assert connection.recv(1)
+
+        started_at = time.monotonic()
+        say_hello()
+        future = client.submit(op.increment("counter"))
+        until(lambda: say_hello() or future.done)
+        with pytest.raises(Unsupported, match=f"member {down.name} does not answer"):
+            future.result()
+        assert time.monotonic() - started_at > 1
 
 
 def test_keys_outlive_their_client_and_expire_under_the_next_leader():

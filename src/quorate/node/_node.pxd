@@ -168,6 +168,7 @@ cdef cppclass Peers:
     uint64_t window_until         # output may wait until then; 0: there is no burst
     vector[uint32_t] arrived      # slots of connections that turned out to be clients
     vector[PeerProcess] processes # as members said; not processed yet
+    uint64_t newcomer_at          # when a process of a member last connected for the first time
     vector[uint64_t] disconnected # members whose connection to this node ended; not processed yet
     uint32_t unidentified         # incoming connections that have not sent a valid hello
     uint64_t listen_again_at      # 0: listening
@@ -587,7 +588,7 @@ cdef cppclass FirstUse:
     uint8_t asking                # the version for which this follower awaits the leader's answer, or 0
     string obstacle               # why the leader cannot raise the version, or empty
     uint8_t obstacle_version      # the lowest one that the obstacle is known to prevent
-    uint64_t obstacle_until
+    uint64_t obstacle_at          # when the leader answered
     uint64_t[1024] expiring       # hashes of keys that were recently proposed with a time to live, by their lowest bits
 
 # processes.pxi: processes of this machine that hold sessions

@@ -25,9 +25,14 @@ cdef uint64_t SILENCE_MAX_US = 2000000   # how long the leader waits for the ver
 
 
 cdef bint is_long_silent(Loop *loop, uint64_t id) noexcept nogil:
-    """Return whether this leader has stopped waiting for a member to say its version."""
+    """Return whether this leader has stopped waiting for a member to say its version.
+
+    A member that starts says hello before it answers, and its last answer may be days old.
+    """
     cdef ordered_map[uint64_t, Progress].iterator at = loop.core.progress.find(id)
-    return at != loop.core.progress.end() and dereference(at).second.last_response_us + SILENCE_MAX_US < loop.core.now_us
+    if at == loop.core.progress.end():
+        return False
+    return max(dereference(at).second.last_response_us, loop.peers.newcomer_at) + SILENCE_MAX_US < loop.core.now_us
 
 
 cdef inline bint supports_version(Loop *loop, const Peer *peer, uint8_t version) noexcept nogil:

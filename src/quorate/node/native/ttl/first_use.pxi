@@ -122,13 +122,19 @@ cdef int find_obstacle(Loop *loop, uint8_t version, string *why) except -1 nogil
     return 0
 
 
+cdef inline bint is_obstacle_current(Loop *loop) noexcept nogil:
+    """Return whether a follower may repeat what the leader said. A member that has started since may be upgraded."""
+    cdef uint64_t said_at = loop.first_use.obstacle_at
+    return loop.peers.newcomer_at < said_at and clock_microseconds() < said_at + OBSTACLE_VALID_US
+
+
 cdef int want_version(Loop *loop, Request *request, uint8_t version) except -1 nogil:
     """Refuse a write that needs this version, or answer a follower that has received one."""
     cdef FirstUse *first_use = &loop.first_use
     cdef string why
     if loop.raft.role == LEADER and loop.store.cluster_version < version:
         find_obstacle(loop, version, &why)
-    elif clock_microseconds() < first_use.obstacle_until and version >= first_use.obstacle_version:
+    elif is_obstacle_current(loop) and version >= first_use.obstacle_version:
         why = first_use.obstacle
     if not why.empty():
         return answer_words(loop, request, OUTCOME_MALFORMED, &why)
@@ -149,7 +155,7 @@ cdef void first_use_answered(Request *request) noexcept nogil:
     first_use.obstacle_version = first_use.asking
     first_use.asking = 0
     first_use.obstacle.clear()
-    first_use.obstacle_until = clock_microseconds() + OBSTACLE_VALID_US
+    first_use.obstacle_at = clock_microseconds()
     if request.outcome == OUTCOME_MALFORMED and request.result != NULL:
         first_use.obstacle.assign(<const char *>request.result.bytes, request.result.length)
     elif request.outcome == OUTCOME_DONE and leader != NULL:  # a leader that lacks the version sends the list of members
