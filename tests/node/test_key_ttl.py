@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import math
 import time
 
@@ -209,7 +210,7 @@ def test_first_use_of_version_7_is_refused_while_a_member_is_down():
 
 @pytest.mark.parametrize("through", ["leader", "follower"])
 def test_first_use_waits_for_a_member_that_has_just_started(through):
-    """The member says hello and nothing else, again and again, as if only its own packets arrived."""
+    """The member says hello and nothing else, again and again, as if it crashed after each start."""
     with upgraded() as cluster, contextlib.ExitStack() as stack:
         down, follower = followers(cluster)
         down.stop()
@@ -219,10 +220,15 @@ def test_first_use_waits_for_a_member_that_has_just_started(through):
             client.increment("counter")
         fakes = [stack.enter_context(FakeMember(node, down.id, *free_sockets(1))) for node in cluster.running]
 
+        def is_greeted_by(fake):
+            fake.birth += 1
+            with contextlib.suppress(ConnectionError), fake.connect() as connection:  # a node gives up a slow hello
+                return connection.recv(1)
+            return False
+
         def say_hello():
             for fake in fakes:
-                with fake.connect() as connection:
-                    assert connection.recv(1)
+                until(functools.partial(is_greeted_by, fake))
 
         started_at = time.monotonic()
         say_hello()

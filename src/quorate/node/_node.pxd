@@ -85,6 +85,7 @@ cdef cppclass Peer:
     uint64_t backoff
     uint64_t incarnation          # as in its last hello
     uint64_t birth                # of the process that opened its last connection to this node
+    uint64_t returned_at          # its first hello since this node lost an open connection to it; 0: none yet
     uint64_t bound_incarnation    # the only one that its id may have; 0: not bound yet
     uint8_t refusal_sent          # why this node refused its last hello: a Refusal, or 0
     uint64_t foreign_incarnation  # of a node of another cluster with the same name; 0: none was met
@@ -168,7 +169,6 @@ cdef cppclass Peers:
     uint64_t window_until         # output may wait until then; 0: there is no burst
     vector[uint32_t] arrived      # slots of connections that turned out to be clients
     vector[PeerProcess] processes # as members said; not processed yet
-    uint64_t newcomer_at          # when a process of a member last connected for the first time
     vector[uint64_t] disconnected # members whose connection to this node ended; not processed yet
     uint32_t unidentified         # incoming connections that have not sent a valid hello
     uint64_t listen_again_at      # 0: listening

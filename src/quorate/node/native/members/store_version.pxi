@@ -24,15 +24,16 @@ cdef uint64_t VERSION_CHECK_US = 250000  # while members are asked or a proposal
 cdef uint64_t SILENCE_MAX_US = 2000000   # how long the leader waits for the version of a member that may be starting
 
 
-cdef bint is_long_silent(Loop *loop, uint64_t id) noexcept nogil:
+cdef bint is_long_silent(Loop *loop, const Peer *peer) noexcept nogil:
     """Return whether this leader has stopped waiting for a member to say its version.
 
-    A member that starts says hello before it answers, and its last answer may be days old.
+    A member that starts says hello before it answers, so its first hello begins the wait anew. Later ones do not, or a
+    member that keeps crashing, or that can only send, would hold up writes for good.
     """
-    cdef ordered_map[uint64_t, Progress].iterator at = loop.core.progress.find(id)
+    cdef ordered_map[uint64_t, Progress].iterator at = loop.core.progress.find(peer.id)
     if at == loop.core.progress.end():
         return False
-    return max(dereference(at).second.last_response_us, loop.peers.newcomer_at) + SILENCE_MAX_US < loop.core.now_us
+    return max(dereference(at).second.last_response_us, peer.returned_at) + SILENCE_MAX_US < loop.core.now_us
 
 
 cdef inline bint supports_version(Loop *loop, const Peer *peer, uint8_t version) noexcept nogil:

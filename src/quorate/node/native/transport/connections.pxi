@@ -76,6 +76,7 @@ cdef int close_connection(Peers *peers, uint32_t slot, uint64_t now) except -1 n
     cdef vector[uint8_t] nothing
     cdef int fd = connection.fd
     cdef bint connecting = connection.state == CONNECTING
+    cdef bint was_open = connection.state == OPEN
     if connection.state == SLOT_FREE:
         return 0
     poller_remove(peers.poll, fd)
@@ -95,6 +96,8 @@ cdef int close_connection(Peers *peers, uint32_t slot, uint64_t now) except -1 n
         if peer.outgoing == <int>slot:
             peer.outgoing = -1
             peer.store_version = 0  # it may come back with another program
+            if was_open:
+                peer.returned_at = 0
             peer.outgoing_closed = True
             peer.lost_messages = True
             if connecting and connection.deadline <= now:

@@ -136,9 +136,9 @@ cdef int receive_hello(Peers *peers, uint32_t slot, const frame *received, uint6
         return queue_origin(peers, slot) if has_origin(peers.origin) else 0
     peers.unidentified -= 1
     connection.peer = id
-    if process.started != peer.birth or not process.started:  # only Linux tells processes apart
-        peers.newcomer_at = now
     peer.birth = process.started
+    if not peer.returned_at:
+        peer.returned_at = now
     old = peer.incoming
     peer.incoming = <int>slot
     if old >= 0:

@@ -116,16 +116,20 @@ cdef int find_obstacle(Loop *loop, uint8_t version, string *why) except -1 nogil
     cdef const Peer *peer
     while at != loop.core.progress.end():
         peer = find_peer(&loop.peers, dereference(at).first)
-        if peer != NULL and not supports_version(loop, peer, version) and (peer.store_version or is_long_silent(loop, peer.id)):
+        if peer != NULL and not supports_version(loop, peer, version) and (peer.store_version or is_long_silent(loop, peer)):
             return describe_obstacle(peer, peer.store_version == 0, why)
         postincrement(at)
     return 0
 
 
-cdef inline bint is_obstacle_current(Loop *loop) noexcept nogil:
+cdef bint is_obstacle_current(Loop *loop) noexcept nogil:
     """Return whether a follower may repeat what the leader said. A member that has started since may be upgraded."""
     cdef uint64_t said_at = loop.first_use.obstacle_at
-    return loop.peers.newcomer_at < said_at and clock_microseconds() < said_at + OBSTACLE_VALID_US
+    cdef size_t i
+    for i in range(loop.peers.known.size()):
+        if loop.peers.known[i].returned_at > said_at:
+            return False
+    return clock_microseconds() < said_at + OBSTACLE_VALID_US
 
 
 cdef int want_version(Loop *loop, Request *request, uint8_t version) except -1 nogil:
